@@ -12,6 +12,8 @@ import re
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from operator import sub
 from pathlib import Path
@@ -91,7 +93,34 @@ def _small_elements() -> Request:
     return [*(["SADD", key, *members] for key in _each("c:{}", 600)), *_lines(*_each("SADD c:{} new", 600))]
 
 
-REQUESTS: Final[dict[str, Callable[[], Request]]] = {
+def _large_writes(size: int, count: int) -> Request:
+    return [["SET", "{large}", Random(size).randbytes(size)]] * count  # noqa: S311 -- data that does not compress
+
+
+def _large_reads(count: int) -> Request:
+    return _lines("GET {large}:read") * count
+
+
+CROWDS: Final[dict[str, tuple[int, Callable[[], Request]]]] = {
+    "many large writes": (30, lambda: _large_writes(2 * MIB, 2)),
+    "many write pipelines": (200, lambda: _large_writes(20_000, 20)),
+    "many read pipelines": (30, lambda: _large_reads(100)),
+    "many large replies": (30, lambda: [["MGET", *["{large}:read"] * 100]]),
+    "many huge replies": (30, lambda: [["MGET", *["{large}:read"] * 1000]]),
+    "many transaction replies": (30, lambda: [["MULTI"], ["DEL", "{large}"], *_large_reads(100), ["EXEC"]]),
+}
+"""Requests that this many clients send at once."""
+BUFFER_REQUESTS: Final[dict[str, Callable[[], Request]]] = {
+    "huge argument": lambda: _large_writes(100 * MIB, 1),
+    "huge transaction": lambda: [["MULTI"], *_large_writes(100_000, 1000), ["EXEC"]],
+    "huge argument list": lambda: [["DEL", *["{large}"] * 500_000]],
+    "large arguments": lambda: _large_writes(6 * MIB, 6),
+    "write pipeline": lambda: _large_writes(50_000, 2000),
+    "read pipeline": lambda: _large_reads(1000),
+    **{name: request for name, (_, request) in CROWDS.items()},
+}
+"""Requests that fill buffers rather than the store. They need no tiering."""
+FEATURE_REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "schema": lambda: _lines("SCHEMA.SET schema h:* {}"),
     "check hook": lambda: _lines("HOOK.ADD check h:* CHECK accept"),
     "after hook": lambda: _lines("HOOK.ADD after h:* AFTER visit"),
@@ -132,11 +161,16 @@ REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "wide transaction": lambda: _lines("MULTI", "DEL absent", *_each("GET s:{}"), "EXEC"),
     "snapshot": lambda: _lines("SAVE"),
 }
+REQUESTS: Final = FEATURE_REQUESTS | BUFFER_REQUESTS
 
 
 def requests_of(seed: int) -> list[str]:
     """Return the names of the requests of one case."""
-    return Random(seed).sample(sorted(REQUESTS), 10)  # noqa: S311 -- seeded on purpose
+    rng = Random(seed)  # noqa: S311 -- seeded on purpose
+    names = rng.sample(sorted(FEATURE_REQUESTS), 10)
+    for name in rng.sample(sorted(BUFFER_REQUESTS), 4):
+        names.insert(rng.randrange(len(names) + 1), name)
+    return names
 
 
 def topology_of(seed: int) -> tuple[int, int]:
@@ -149,10 +183,10 @@ def _send(connection: Connection, request: Request) -> list[Value]:
     return [connection.read() for _ in request]
 
 
-def _data() -> Iterator[Request]:
+def _data(keys: int) -> Iterator[Request]:
     value = struct.pack("<f", 1) * _DIMENSIONS
-    yield [["FUNCTION", "LOAD", _LIBRARY], ["RPUSH", "ids", *_each("{}")]]
-    for number in range(_KEYS):
+    yield [["FUNCTION", "LOAD", _LIBRARY], ["RPUSH", "ids", *_each("{}")], ["SET", "{large}:read", bytes(100_000)]]
+    for number in range(keys):
         yield [["HSET", f"h:{number}", "v", value], ["SET", f"s:{number}", value]]
 
 
@@ -173,7 +207,7 @@ def _check_peaks(target: Target, name: str) -> None:
 
 
 def _closed_clients(target: Target) -> int:
-    return target.logs(sys.maxsize).count("its unread replies are above")
+    return len(re.findall("its unread replies are above|are above maxmemory_clients", target.logs(sys.maxsize)))
 
 
 # ------------------------------------------------------------------ refusals
@@ -214,10 +248,20 @@ def _run_stage(target: Target, connection: Connection, stage: Request, name: str
             _run_stage(target, connection, [command], name)
 
 
+def _send_together(target: Target, clients: int, request: Request) -> None:
+    with ExitStack() as stack, ThreadPoolExecutor(clients) as pool:
+        connections = [stack.enter_context(target.connect()) for _ in range(clients)]
+        for sent in [pool.submit(_send, connection, request) for connection in connections]:
+            sent.result()
+
+
 def _request(target: Target, name: str) -> None:
-    """A node may close the connection, but only because the replies are too long."""
+    """A node may close the connection, but only because its buffers are too large."""
     closed = _closed_clients(target)
     try:
+        if name in CROWDS:
+            _send_together(target, CROWDS[name][0], REQUESTS[name]())
+            return
         with target.connect() as connection:
             for stage in _stages(REQUESTS[name]()):
                 _run_stage(target, connection, stage, name)
@@ -229,19 +273,21 @@ def _request(target: Target, name: str) -> None:
 
 
 # ------------------------------------------------------------------ cases
-def run(target: Target, names: Sequence[str]) -> None:
-    """Start a stopped cluster with SETTINGS, fill it, and send the requests. Raises CheckError."""
+def run(target: Target, names: Sequence[str], keys: int = _KEYS) -> None:
+    """Start a stopped cluster with SETTINGS, store ``keys`` hashes and strings, and send the requests. Raises CheckError."""
     target.start()
     with target.connect() as connection:
-        errors = [reply for request in _data() for reply in _send(connection, request) if isinstance(reply, ErrorText)]
+        errors = [
+            reply for request in _data(keys) for reply in _send(connection, request) if isinstance(reply, ErrorText)
+        ]
     check_equal("the data cannot be stored", [], errors[:1])
     for name in names:
         _request(target, name)
         wait_until(lambda: not target.records_baseline(), "the baseline", TIMEOUT_S)
         _check_peaks(target, name)
-    keys = target.fingerprint().keys
+    sizes = target.fingerprint().keys
     target.restart()
-    check_equal("the restart changes the number of keys", keys, target.fingerprint().keys)
+    check_equal("the restart changes the number of keys", sizes, target.fingerprint().keys)
     _check_peaks(target, "the restart")
 
 

@@ -308,7 +308,7 @@ class SettingsSchema:
         256 * MIB,
         Size(MIB, 64 * GIB),
         "Disconnect a client whose unread replies exceed this size. Read larger values in parts (GETRANGE). "
-        "Tiering lowers the default to an eighth of the RAM, if that is less.",
+        "The default is lower on a node with little RAM.",
         runtime=True,
     )
     maxmemory_clients: int | str = _setting(
@@ -338,6 +338,12 @@ class SettingsSchema:
     )
     proto_max_bulk_len: int = _setting(
         512 * MIB, Size(MIB, 4 * GIB), "Maximum size of a single command argument.", runtime=True
+    )
+    max_request_bytes: int = _setting(
+        0,
+        Size(0, 64 * GIB),
+        "Reject a command or transaction above this size (OOM); 0: no limit. A node with little RAM starts with a limit.",
+        runtime=True,
     )
     slowlog_log_slower_than: int = _setting(
         10_000,
@@ -512,10 +518,13 @@ class SettingsSchema:
     max_batch_bytes: int = _setting(
         8 * MIB,
         Size(64 * KIB, 512 * MIB),
-        "Maximum size of the commands batched into one log entry. A larger command gets its own entry.",
+        "Maximum size of the commands batched into one log entry. A larger command gets its own entry. "
+        "The default is lower on a node with little RAM.",
     )
     max_pending_bytes: int = _setting(
-        256 * MIB, Size(MIB, 64 * GIB), "Reject writes (TRYAGAIN) while uncommitted data exceeds this size."
+        256 * MIB,
+        Size(MIB, 64 * GIB),
+        "Reject writes (TRYAGAIN) while uncommitted data exceeds this size. The default is lower on a node with little RAM.",
     )
     max_cluster_version: int = _setting(
         LATEST,

@@ -119,6 +119,8 @@ class Replication:
         """The voters that form a majority with this leader and get each entry at once."""
         self.on_flush_due: Callable[[float], object] = ignore
         """Arranges one call of :meth:`flush` after the given number of seconds."""
+        self.window_bytes = WINDOW_BYTES
+        """A node with little RAM lowers it."""
         self.since_backlog_s: Callable[[str], float] = lambda _peer: math.inf
         """Returns the time since entries or snapshot chunks last waited in the link to a peer; 0 while they do."""
         self.is_flush_planned = False
@@ -233,7 +235,7 @@ class Replication:
                 progress.probe_sent = now
                 self._append(peer, progress, [], now)
             return
-        while progress.next_index <= log.last_index and progress.in_flight_bytes < WINDOW_BYTES:
+        while progress.next_index <= log.last_index and progress.in_flight_bytes < self.window_bytes:
             index = progress.next_index
             entries = [log.entry(index)] if index == log.last_index else self._next_batch(index)
             if not self._append(peer, progress, entries, now):
@@ -287,11 +289,12 @@ class Replication:
     def _next_batch(self, next_index: int) -> list[tuple[bytes, int, int]]:
         log = self._core.log
         count = min(APPEND_ENTRIES_MAX, log.last_index - next_index + 1)
-        entries = log.entries(next_index, count, APPEND_BYTES_MAX)
+        limit = min(APPEND_BYTES_MAX, self.window_bytes)
+        entries = log.entries(next_index, count, limit)
         size = 0
         for at, entry in enumerate(entries):
             size += len(entry[0])
-            if size > APPEND_BYTES_MAX and at:
+            if size > limit and at:
                 return entries[:at]
         return entries
 
@@ -438,7 +441,7 @@ class Replication:
         if acked > core.log.last_index:
             core.halt(f"{peer} acknowledged {acked}, beyond this leader's last entry in its own term")
             return
-        if progress.probing or progress.in_flight_bytes >= WINDOW_BYTES:
+        if progress.probing or progress.in_flight_bytes >= self.window_bytes:
             core.changed = True  # there may be more to send now
             progress.probing = False
         if acked >= progress.next_index:

@@ -96,7 +96,7 @@ def _flat(items: Iterable[tuple[Any, Any]]) -> list[Any]:
 
 
 def _array2(value: Sequence[Any]) -> bytes:
-    return b"*%d\r\n" % len(value) + encode_many(value, 2)
+    return encode_many(value, 2, b"*%d\r\n" % len(value))
 
 
 def _map2(value: dict[Any, Any]) -> bytes:
@@ -108,7 +108,7 @@ def _pairs2(value: Pairs) -> bytes:
 
 
 def _array3(value: Sequence[Any]) -> bytes:
-    return b"*%d\r\n" % len(value) + encode_many(value, 3)
+    return encode_many(value, 3, b"*%d\r\n" % len(value))
 
 
 def _map3(value: dict[Any, Any]) -> bytes:
@@ -189,12 +189,12 @@ def encode(value: Reply, proto: int) -> bytes:
     return (table.get(kind) or _find(kind, table))(value)
 
 
-def encode_many(values: Sequence[Reply], proto: int) -> bytes:
-    """Encode replies back to back. Bulk strings and OK, by far the most common replies, are handled inline."""
+def encode_many(values: Sequence[Reply], proto: int, head: bytes = b"") -> bytes:
+    """Encode replies back to back, after ``head``. Bulk strings and OK, by far the most common replies, are handled inline."""
     if len(values) > CHUNK_SIZE:
-        return b"".join([encode_many(part, proto) for part in in_chunks(values)])
+        return b"".join([head, *(encode_many(part, proto) for part in in_chunks(values))])
     table = _ENCODERS[proto]
-    parts: list[bytes] = []
+    parts = [head] if head else []
     for value in values:
         kind = type(value)
         if kind is bytes:

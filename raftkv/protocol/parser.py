@@ -29,6 +29,8 @@ UNAUTHENTICATED_ARGUMENTS_MAX: Final = 10
 UNAUTHENTICATED_BULK_BYTES_MAX: Final = 16 * 1024
 OBJECT_BYTES: Final = 56
 """Roughly what a parsed argument or command takes in memory, besides its contents."""
+ARGUMENT_BYTES: Final = 16
+"""What an argument counts towards :attr:`Limits.request` besides its bytes. Its object has fewer copies than they do."""
 
 _CRLF_BYTES: Final = 2
 _HEADER_BYTES_USUAL: Final = 16
@@ -57,6 +59,8 @@ class Limits:
     """The maximum size of an incomplete command that is buffered between two reads."""
     unauthenticated: bool = False
     """Whether to also apply the limits that Redis enforces before AUTH: 10 arguments of 16 KiB."""
+    request: int = 0
+    """If set, a command that would buffer more than this is read to its end, and returned as :class:`Oversized`."""
 
     @property
     def arguments_allowed(self) -> int:
@@ -69,6 +73,14 @@ class Limits:
         return min(self.bulk, UNAUTHENTICATED_BULK_BYTES_MAX) if self.unauthenticated else self.bulk
 
 
+class Oversized(list[bytes]):
+    """Stands for a command that was discarded as it arrived. Its only word is no command's name."""
+
+    def __init__(self, name: bytes, limit: int) -> None:
+        super().__init__([b""])
+        self.name, self.limit = name, limit
+
+
 class _UnauthenticatedLimitError(ProtocolError):
     """A declared size exceeds a limit that applies only before AUTH. The stream is still intact."""
 
@@ -76,7 +88,7 @@ class _UnauthenticatedLimitError(ProtocolError):
 class ReferenceParser:
     """The incremental sans-I/O parser that defines the request syntax. See the module docstring."""
 
-    __slots__ = ("_arguments", "_bulk", "_line", "_missing", "_value", "buffered", "error", "limits")
+    __slots__ = ("_arguments", "_bulk", "_line", "_missing", "_oversized", "_value", "buffered", "error", "limits")
 
     def __init__(self, limits: Limits = Limits()) -> None:
         self.limits = limits
@@ -88,12 +100,13 @@ class ReferenceParser:
         self._arguments: list[bytes] = []
         self._bulk = -1  # length of the argument being read; -1 before its header
         self._value = bytearray()  # the part of that argument received so far
+        self._oversized: Oversized | None = None
         self._line = b""  # the part of a header or inline command received so far
 
     @property
     def held_bytes(self) -> int:
         """The memory that the incomplete command takes."""
-        return self.buffered + OBJECT_BYTES * len(self._arguments)
+        return 0 if self._oversized else self.buffered + OBJECT_BYTES * len(self._arguments)
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Return all commands that ``data`` completes, in order. Check ``error`` afterwards."""
@@ -131,6 +144,8 @@ class ReferenceParser:
             self.buffered += size - start
             if self.buffered > self.limits.query_buffer:
                 raise ProtocolError("query buffer limit exceeded")
+            if self._missing and self.limits.request:
+                self._drop_if_oversized()
         except _UnauthenticatedLimitError as error:
             self.error = error
             self._line = data[before:]
@@ -139,10 +154,21 @@ class ReferenceParser:
             self._fail(error)
         return b""
 
+    def _drop_if_oversized(self) -> None:
+        """Closing the connection instead would reset it while the client is sending, and so lose the error."""
+        arguments, limit = self._arguments, self.limits.request
+        announced = max(self._bulk - len(self._value), 0)
+        if not self._oversized and self.buffered + announced + ARGUMENT_BYTES * len(arguments) > limit:
+            self._oversized = Oversized(arguments[0] if arguments else b"", limit)
+        if self._oversized:
+            arguments.clear()
+            dropped = max(min(len(self._value), self._bulk), 0)
+            self._bulk, self._value = self._bulk - dropped, self._value[dropped:]
+
     def authenticated(self) -> None:
         """Lift the limits that apply before AUTH. If one of them stopped the parser, ``feed(b"")`` resumes it."""
         limits = self.limits
-        self.limits = Limits(limits.arguments, limits.bulk, limits.line, limits.query_buffer)
+        self.limits = Limits(limits.arguments, limits.bulk, limits.line, limits.query_buffer, request=limits.request)
         if isinstance(self.error, _UnauthenticatedLimitError):
             self.error = None
 
@@ -169,6 +195,7 @@ class ReferenceParser:
     def discard(self) -> None:
         """Free the incomplete command."""
         self.buffered = self._missing = 0
+        self._oversized = None
         self._arguments, self._value, self._line, self._bulk = [], bytearray(), b"", -1
 
     def _step(self, data: bytes, pos: int) -> tuple[int, list[bytes]]:
@@ -216,7 +243,7 @@ class ReferenceParser:
         """Return the current command if all its arguments have arrived, otherwise an empty list."""
         if self._missing:
             return []
-        command, self._arguments = self._arguments, []
+        command, self._arguments, self._oversized = self._oversized or self._arguments, [], None
         return command
 
     def _array_header(self, data: bytes, pos: int) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +37,7 @@ from raftkv.server.connections import (
 from raftkv.server.context import has_database
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
-from raftkv.server.memory import LazyFreeing, YoungGenerationLimit, with_tiered_output_limit
+from raftkv.server.memory import BufferDefaults, HeapTrimmer, LazyFreeing, YoungGenerationLimit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.offsite import BACKUP_SERVICE, OffsiteCopies, backup_connection
 from raftkv.server.plugins import PluginService
@@ -87,6 +88,8 @@ class ServerNode:
         self.clients, self.access, self.tls = clients, access, tls
         self.recovery, self.started, self.now = recovery, recovery.began, clock.monotonic()
         self.log = logs.get_logger("raftkv.server")
+        self._defaults, self._sized_for = BufferDefaults(disk.tier.available), settings
+        self.settings = settings = self._sized_settings()
         self.run_id = secrets.token_hex(20)
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
@@ -111,11 +114,12 @@ class ServerNode:
             asyncio.get_running_loop().call_soon,
             metrics,
         )
-        self.batch_reader: SocketReader = BatchReader(self, group.input_round)
+        self.batch_reader: SocketReader = BatchReader(self, group.input_round, self._pending_bytes)
         group.shards.control.participant.check_caller = partial(check_caller, self)
         group.shards.control.health = partial(group_health, self)
         self.proxy = Proxy(self)
         self.plugins = PluginService(self)
+        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
         offsite = OffsiteCopies(self, group.raft)
         self.scheduled_backups, self.restorable = offsite.state, offsite.restorable
 
@@ -137,14 +141,22 @@ class ServerNode:
             group,  # after the supervisor, so that clients are closed before the group stops
             YoungGenerationLimit(thread_cpu_clock()),
             LazyFreeing(self.clock.monotonic),
+            Periodic(self._trim_heap),
         )
         self._components.attach(group.events)
         self._components.apply_settings(settings)
-        self._has_tiered = False
-        self._adapt_to_tiering()
+        self._follow_maxmemory()
         self._health_due = self.now
         self._report_health()
         self._housekeeper = Housekeeper(asyncio.get_running_loop(), self._step)
+
+    def _pending_bytes(self) -> int:
+        return self.forwarder.pending_bytes() + self.proxy.writes.size
+
+    def _trim_heap(self) -> None:
+        """Return the holes that buffers leave. The tier does so by itself, and sooner."""
+        if self.memory.own_limit and not self.tier.enabled:
+            self._trimmer.step(self.now, self.memory.used, self.memory.available)
 
     def _report_health(self) -> None:
         """Let the other members know this node's most serious problem."""
@@ -221,21 +233,19 @@ class ServerNode:
     def _step(self) -> None:
         self.now = self.clock.monotonic()
         self._components.step()
-        self._adapt_to_tiering()
+        self._follow_maxmemory()
 
-    def _adapt_to_tiering(self) -> None:
-        """Act only once, so that a later CONFIG SET has the last word."""
-        if self._has_tiered or not self.memory.tier_limit:
-            return
-        self._has_tiered = True
-        settings = with_tiered_output_limit(self.settings, self.memory.available)
-        if settings is not self.settings:
-            self.log.info(
-                "client_output_buffer_limit is lowered for tiering with little RAM",
-                client_output_buffer_limit=settings.client_output_buffer_limit,
-                available=self.memory.available,
-            )
-            self.change_settings(settings)
+    def _follow_maxmemory(self) -> None:
+        if self._sized_for is not self.memory.settings:
+            self._sized_for = self.memory.settings
+            if (settings := self._sized_settings()) is not self.settings:
+                self.change_settings(settings)
+
+    def _sized_settings(self) -> Settings:
+        if not (changes := self._defaults.changes(self.settings, self._sized_for)):
+            return self.settings
+        self.log.info("defaults are sized for this node's RAM", **changes)
+        return replace(self.settings, **changes)
 
     async def stop(self) -> None:
         """Transfer leadership, close clients and make everything durable. The listener must already be closed."""

@@ -31,7 +31,7 @@ from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
 from raftkv.server.context import has_database
 from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, exit_if_exhausted, is_disk_error, open_disk
-from raftkv.server.memory import GC_GENERATIONS, use_one_arena
+from raftkv.server.memory import GC_GENERATIONS, map_large_blocks, memory_available, use_one_arena, window_bytes
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
 from raftkv.server.process import configure_logs
@@ -56,6 +56,7 @@ def run(settings: Settings) -> int:
     Return the exit code. If the node cannot start, the reason is written to standard error.
     """
     use_one_arena()
+    map_large_blocks(window_bytes(memory_available()))
     use_slabs(True)
     _open_logfile(settings)
     logs.configure(settings.loglevel, settings.logformat)

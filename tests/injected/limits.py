@@ -46,3 +46,10 @@ def shrink_buffers(divisor):
         inject(module, name, getattr(module, name) // divisor)
     # By default malloc keeps freed blocks of up to 32 MiB, so resident memory would not show what is still held.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, (2 << 20) // divisor)
+
+
+def wait_for_slow_readers():
+    """A test that is not scheduled for a second must not count as having stopped reading."""
+    from raftkv.server.reads import pacing
+
+    inject(pacing, "PATIENCE_S", 60.0)

@@ -33,10 +33,10 @@ def log_every_command():
     inject(runner, "admit_values", lambda _context, _argv: None)
 
 
-def keep_default_output_limit():
-    from raftkv.server import node
+def keep_stock_defaults():
+    from raftkv.server.memory import BufferDefaults
 
-    inject(node, "with_tiered_output_limit", lambda settings, _available: settings)
+    inject(BufferDefaults, "changes", lambda _self, _settings, _memory: {})
 
 
 def keep_loaded_values_in_savepoints():

@@ -103,7 +103,7 @@ SERVER_MAY_IMPORT: Final = {
     "proxy": "runtime telemetry client_state tracking watch shards commands connections",
     "http_api": "proxy telemetry client_state commands connections monitoring console",
     "grpc": "proxy telemetry commands monitoring http_api",
-    "process": "runtime telemetry tls analytics client_state access",
+    "process": "runtime telemetry tls analytics client_state access memory",
     "group": "link_reports vectors tier catalog runtime telemetry analytics faults writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process shards handover branch_clients database_claims",
     "node": "offsite plugins runtime telemetry tls client_state disk pubsub access memory eventual context commands connections monitoring proxy process group shards",
     "start": "telemetry tls client_state disk access memory eventual context connections monitoring http_api grpc process node",

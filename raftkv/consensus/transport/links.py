@@ -329,6 +329,11 @@ class Links:
         link = self._out.get(peer)
         return math.inf if link is None else link.since_backlog_s
 
+    def unsent_bytes(self, peer: str) -> int:
+        """Return the size of the frames for ``peer`` that wait in this process."""
+        link = self._out.get(peer)
+        return 0 if link is None else link.queued_bytes
+
     def is_recovering(self, peer: str) -> bool:
         """Return whether packets from ``peer`` have arrived since the last call that TCP had to hold back, because an
         earlier one was lost.

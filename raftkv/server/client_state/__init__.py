@@ -28,7 +28,13 @@ from raftkv.server.client_state.requests import (
     may_hold_errors,
     unreadable_response,
 )
-from raftkv.server.client_state.resolved import SESSION_RUN, SESSION_RUN_WORDS, ResolvedCommand, resolve
+from raftkv.server.client_state.resolved import (
+    SESSION_RUN,
+    SESSION_RUN_WORDS,
+    ResolvedCommand,
+    request_too_large,
+    resolve,
+)
 from raftkv.server.client_state.session_batch import SessionBatch
 from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBatch
 
@@ -67,6 +73,7 @@ __all__ = [
     "is_stored",
     "may_hold_errors",
     "parse_consistency",
+    "request_too_large",
     "resolve",
     "slot_of_reply",
     "slot_of_result",

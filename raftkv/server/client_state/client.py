@@ -132,6 +132,10 @@ class Client:
     lib_name: str = ""
     lib_ver: str = ""
     no_evict: bool = False
+    is_relayed: bool = False
+    """Whether this is a proxy or another node, which acts for its own clients."""
+    unread: tuple[int, float] = (0, 0.0)
+    """The unsent output when it was last looked at, and when the client was last seen to read."""
     consistency: Consistency = LINEARIZABLE
     """The read consistency level, set with READ."""
     standalone: bool = False
@@ -170,7 +174,8 @@ class Client:
     transaction: list[ResolvedCommand] | None = None
     """Queued commands after MULTI; None outside."""
     transaction_bytes: int = 0
-    """The memory that the queued commands take, if there are any."""
+    transaction_objects: int = 0
+    """The size of the queued arguments, and the number of objects that hold them, if there are any."""
     transaction_failed: bool = False
     """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
     watch_shards: dict[tuple[int, bytes], int] = field(default_factory=dict)

@@ -16,6 +16,10 @@ SMALL_BYTES: Final = 4096
 """Buffers up to this size are not counted. ``maxclients`` bounds their sum."""
 SLACK_SHARE: Final = 16
 """The buffers may exceed the limit by 1 / SLACK_SHARE, so that a node at the limit does not measure them all the time."""
+WINDOW_SHARE: Final = 8
+WINDOW_BYTES_MIN: Final = 1024 * 1024
+BURST_BYTES_MIN: Final = 64 * 1024
+"""Shorter replies are never dropped for the sake of those that were built with them."""
 
 
 class BufferHolder(Protocol):
@@ -40,11 +44,40 @@ class BufferHolder(Protocol):
         ...
 
 
+class Burst:
+    """Bounds the large replies that one event loop iteration produces, before any client's buffer holds them."""
+
+    def __init__(self, memory: ClientMemory) -> None:
+        self._memory = memory
+        self._bytes = 0
+
+    def admits(self, size: int) -> bool:
+        """Count a reply of ``size`` bytes, or return False if it must be dropped and its client disconnected."""
+        memory = self._memory
+        if size <= BURST_BYTES_MIN or memory.limit == math.inf:
+            return True
+        if self._bytes > memory.window and self._bytes + size > memory.limit:
+            return False
+        if not self._bytes:
+            asyncio.get_running_loop().call_soon(self._end)
+        self._bytes += size
+        return True
+
+    def _end(self) -> None:
+        self._bytes = 0
+
+
 class ClientMemory:
     """The large buffers of a node's clients. It has no limit until :meth:`set_limit` is called."""
 
     def __init__(self) -> None:
         self.limit = math.inf
+        self.window = math.inf
+        """The part of the limit for memory that no eviction would free, such as writes in flight. Clients wait for it."""
+        self.is_scarce = False
+        """Whether the replies that one client may request at once can exceed the limit."""
+        self.relayed_replies = Burst(self)
+        """The replies for proxies and other nodes, which count for their clients only once they have arrived there."""
         self.on_evicted: Callable[[str, int], None] = lambda _address, _size: None
         self._spares_largest: Callable[[], bool] = lambda: False
         self._sizes: dict[BufferHolder, int] = {}
@@ -57,6 +90,7 @@ class ClientMemory:
     def set_limit(self, limit: float, spares_largest: Callable[[], bool]) -> None:
         """Apply a limit at once. Whenever ``spares_largest`` returns True, the largest client does not count towards it."""
         self.limit, self._spares_largest = limit, spares_largest
+        self.window = max(limit / WINDOW_SHARE, WINDOW_BYTES_MIN)
         self._enforce(None)
 
     def charge(self, holder: BufferHolder, size: int) -> None:
@@ -98,7 +132,7 @@ class ClientMemory:
 
     def _evict(self, holder: BufferHolder, size: int) -> None:
         if self._room_until_freed == math.inf:
-            self._room_until_freed = self.limit
+            self._room_until_freed = self.limit / 4
             asyncio.get_running_loop().call_soon(self._on_freed)
         self.release(holder)
         self.on_evicted(holder.address, size)

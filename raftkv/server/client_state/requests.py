@@ -80,6 +80,14 @@ class PendingRequest:
         """Return one request per row. Completing these takes the place of completing this request."""
         return (self,)
 
+    def divisible(self) -> PendingRequest | None:
+        """Return a request that takes the place of this row of reads and supports :meth:`cut`, if there can be one."""
+        return None
+
+    def cut(self, count: int) -> None:
+        """Keep the first ``count`` commands. The others become the first of the :meth:`successors`."""
+        raise NotImplementedError
+
     def successors(self) -> Iterable[PendingRequest]:
         """Return the later pending requests of the same client. This base implementation returns none, which is right
         for a client with one request in flight at a time.

@@ -7,6 +7,7 @@ from typing import Final
 
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError
+from raftkv.protocol.parser import Oversized
 
 SESSION_RUN: Final = "RAFT.SESSION RUN"
 SESSION_RUN_WORDS: Final = 5
@@ -38,6 +39,17 @@ class ResolvedCommand:
         return self.wrapped
 
 
+def request_too_large(limit: int, name: bytes = b"") -> CommandError:
+    """Return the error for the command ``name``, or a transaction, that is above ``max_request_bytes``."""
+    # A client would take OOM for the stored reply, although a node with more RAM may have applied an earlier attempt.
+    may_be_retry = name.upper() in {b"RAFT.SESSION", b"RAFT.ONCE"}
+    return CommandError(
+        f"the request is above max_request_bytes ({limit}), so it was not executed. Send less data at once, or give "
+        "the nodes more RAM",
+        code="TRYAGAIN" if may_be_retry else "OOM",
+    )
+
+
 def resolve(argv: Argv, *, nested: bool = False) -> ResolvedCommand | CommandError:
     """Look up the declaration of a command. For an unknown command or a wrong number of arguments, return the error.
 
@@ -47,7 +59,7 @@ def resolve(argv: Argv, *, nested: bool = False) -> ResolvedCommand | CommandErr
     try:
         command = lookup(argv)
     except CommandError as error:
-        return error.with_traceback(None)
+        return request_too_large(argv.limit, argv.name) if type(argv) is Oversized else error.with_traceback(None)
     if command.parent and not nested and command.full_name == SESSION_RUN:
         return ResolvedCommand(command, argv, resolve(argv[SESSION_RUN_WORDS:], nested=True))
     return ResolvedCommand(command, argv)

@@ -44,10 +44,8 @@ class BatchedConnection(Protocol):
         """Take over this client's session request from its batch, and return it as a request of its own."""
         ...
 
-    def take_refused(self, row: PendingRequest, kind: int, result: EncodedReplies) -> None:
-        """Take over this client's row, which ran as ``kind`` READ or WRITE and has commands that were refused for their
-        slot.
-        """
+    def take_row(self, row: PendingRequest, kind: int) -> PendingRequest:
+        """Take over this client's row, which runs as ``kind`` READ or WRITE, and return it as a request of its own."""
         ...
 
 
@@ -85,6 +83,10 @@ class SharedBatch(PendingRequest):
 
     def split(self) -> Iterable[PendingRequest]:
         return map(self._row, range(len(self.rows))) if self.is_shared else (self,)
+
+    def divisible(self) -> PendingRequest:
+        request: PendingRequest = self.socket_states[0].owner.take_row(self, READ)
+        return request
 
     def _row(self, at: int) -> SharedBatch:
         """Return a row as a request of its client alone."""
@@ -131,7 +133,7 @@ class SharedBatch(PendingRequest):
         for at, reply in enumerate(results):
             socket_state = self.socket_states[at]
             if type(reply) is not bytes and has_refusal(reply):
-                socket_state.owner.take_refused(self._row(at), WRITE if self.writes else READ, reply)
+                socket_state.owner.take_row(self._row(at), WRITE if self.writes else READ).complete([reply])
                 continue
             socket_states.append(socket_state)
             if type(reply) is not bytes:

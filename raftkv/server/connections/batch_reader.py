@@ -7,19 +7,26 @@ to together (:mod:`raftkv.server.client_state.shared_batch`), and likewise their
 Any other input goes to ``connection.data_received``, as usual in asyncio.
 
 The transports remain in use. They write whatever a socket does not accept immediately, and they detect disconnects.
+
+While the node's writes in flight fill their part of ``maxmemory_clients``, sockets with much input are left unread, so
+that TCP slows their clients down. Short commands are still served.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import select
-from collections.abc import Iterable
+import sys
+import termios
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 
 from raftkv.fast import ClientSocket, read_sockets
-from raftkv.fast.plain import SESSION, CommandBatch
-from raftkv.server.client_state import SessionBatch, SharedBatch
+from raftkv.fast.plain import BATCH_BYTES, SESSION, CommandBatch
+from raftkv.server.client_state import SMALL_BYTES, SessionBatch, SharedBatch
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
 from raftkv.server.connections.pop_batches import PopBatcher
 from raftkv.server.runtime import InputRound
@@ -28,12 +35,18 @@ from raftkv.tls.transport import TlsTransport
 
 SOCKETS_MAX: Final = 256
 """Maximum sockets read per event loop iteration. The rest are read in the next one."""
+RESUME_S: Final = 0.002
 
 
 class BatchReader:
     """Polls a node's client sockets with its own epoll instance and batches their commands."""
 
-    def __init__(self, node: ConnectionHost, input_round: InputRound) -> None:
+    def __init__(self, node: ConnectionHost, input_round: InputRound, pending_bytes: Callable[[], int]) -> None:
+        """``pending_bytes`` returns the size of this node's writes in flight."""
+        self._pending_bytes, self._memory = pending_bytes, node.clients.memory
+        self._deferred: dict[int, None] = {}
+        """The sockets that wait for those writes, oldest first. They are not polled."""
+        self._timer: asyncio.TimerHandle | None = None
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
@@ -46,6 +59,7 @@ class BatchReader:
         """Stop reading. The connections must already be closed."""
         self._loop.remove_reader(self._epoll.fileno())
         self._socket_states.clear()
+        self._deferred.clear()
         self._epoll.close()
 
     # ------------------------------------------------------------ registration
@@ -63,6 +77,7 @@ class BatchReader:
 
     def remove(self, socket_state: ClientSocket) -> None:
         socket, socket_state.socket = socket_state.socket, -1
+        self._deferred.pop(socket, None)
         if self._socket_states.pop(socket, None) is not None:
             with contextlib.suppress(OSError):  # not watched now
                 self._epoll.unregister(socket)
@@ -70,16 +85,55 @@ class BatchReader:
     def set_reading(self, socket: int, enabled: bool) -> None:
         if enabled:
             self._epoll.register(socket, select.EPOLLIN)
+        elif socket in self._deferred:
+            del self._deferred[socket]
         else:
             self._epoll.unregister(socket)
 
     def ready_sockets(self) -> Iterable[int]:
-        return dict(self._epoll.poll(0, len(self._socket_states))) if self._socket_states else ()
+        return dict(self._epoll.poll(0, len(self._socket_states))) | self._deferred if self._socket_states else ()
+
+    # ------------------------------------------------------------ backpressure
+    def _reads_allowed(self) -> int:
+        count = (self._memory.window - self._pending_bytes()) / BATCH_BYTES
+        return SOCKETS_MAX if count >= SOCKETS_MAX else max(int(count), 0)
+
+    def _defer_large(self, events: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Defer the sockets with much input, and return the events of the others."""
+        admitted = []
+        for event in events:
+            state = self._socket_states.get(socket := event[0])
+            # Two proxies that did not read each other's writes would wait for each other.
+            if state is None or state.owner.client.is_relayed or _unread_bytes(socket) <= SMALL_BYTES:
+                admitted.append(event)
+            else:
+                self._epoll.unregister(socket)
+                self._deferred[socket] = None
+        self._resume_later()
+        return admitted
+
+    def _resume_later(self) -> None:
+        if self._deferred and self._timer is None:
+            self._timer = self._loop.call_later(RESUME_S, self._resume)
+
+    def _resume(self) -> None:
+        self._timer = None
+        self._resume_later()
+        if sockets := [*islice(self._deferred, self._reads_allowed())]:
+            for socket in sockets:
+                del self._deferred[socket]
+                self._epoll.register(socket, select.EPOLLIN)
+            self._read_sockets([(socket, select.EPOLLIN) for socket in sockets])
 
     # ------------------------------------------------------------ reading
     def _read(self) -> None:
-        if not self._socket_states or not (events := self._epoll.poll(0, SOCKETS_MAX)):
+        if not self._socket_states:
             return
+        count = 0 if self._deferred else self._reads_allowed()  # no large input overtakes the deferred
+        if events := self._epoll.poll(0, count or SOCKETS_MAX):
+            self._read_sockets(events if count else self._defer_large(events))
+
+    def _read_sockets(self, events: list[tuple[int, int]]) -> None:
         node = self._node
         settings, routing = node.settings, node.routing
         try:
@@ -131,6 +185,13 @@ class BatchReader:
                 socket_state.owner.transport.resume_reading()
             elif data:
                 socket_state.owner.data_received(data)
+
+
+def _unread_bytes(socket: int) -> int:
+    try:
+        return int.from_bytes(fcntl.ioctl(socket, termios.FIONREAD, bytes(4)), sys.byteorder)
+    except OSError:  # reading the socket reports it
+        return 0
 
 
 def _close(socket_states: list[ClientSocket], error: Exception) -> None:

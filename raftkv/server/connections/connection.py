@@ -195,6 +195,7 @@ class Connection(asyncio.Protocol):
             has_pending_replies=self.has_pending_replies,
             refresh_dispatch=self.refresh_dispatch,
             certificate_user=user,
+            is_relayed=self.relay is not None,
         )
         self.dispatcher = self._new_dispatcher(self)
         self.client.socket_state.last_interaction = now
@@ -293,7 +294,7 @@ class Connection(asyncio.Protocol):
         if state is FAST and self.dispatcher.run_scanned(data):
             socket_state.last_interaction = self.node.now
         elif state is not CLOSED:
-            size = parser.buffered + len(data)
+            size = min(parser.buffered, parser.held_bytes) + len(data) if parser.buffered else len(data)
             if commands := parser.feed(data):
                 socket_state.commands += len(commands)
                 socket_state.last_interaction = self.node.now
@@ -391,7 +392,8 @@ class Connection(asyncio.Protocol):
         return not (self.client.no_evict or self.client.replica is not None or self.output.is_evicted)
 
     def held_bytes(self) -> int:
-        queued = self.client.transaction_bytes if self.client.transaction else 0
+        client = self.client
+        queued = client.transaction_bytes + OBJECT_BYTES * client.transaction_objects if client.transaction else 0
         return self.parser.held_bytes + self._waiting_bytes() + queued + self.output.held_bytes()
 
     def evict(self) -> None:
@@ -599,10 +601,10 @@ class Connection(asyncio.Protocol):
         self._adopt(WRITE, request := PipelinedGroup(self.replies, scanned, started))
         return request
 
-    def take_refused(self, row: PendingRequest, kind: int, result: EncodedReplies) -> None:
-        """Take over this client's row from its batch, because some of its commands were refused for their slot."""
+    def take_row(self, row: PendingRequest, kind: int) -> PendingPipeline:
+        """Take over this client's row from its batch, and return it as a request of its own."""
         self._adopt(kind, request := PendingPipeline(self.replies, row.parsed, row.count, row.raw, None))
-        request.complete([result])
+        return request
 
     def _adopt(self, kind: int, request: PendingPipeline) -> None:
         socket_state = self.client.socket_state

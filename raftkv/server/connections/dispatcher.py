@@ -26,14 +26,17 @@ from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
-from raftkv.protocol.parser import OBJECT_BYTES
+from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.parser import ARGUMENT_BYTES
 from raftkv.protocol.replies import QUEUED, Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.server.client_state import (
     LINEARIZABLE,
     SESSION_RUN,
+    SMALL_BYTES,
     PendingRequest,
     ResolvedCommand,
+    request_too_large,
     resolve,
     slot_of_result,
 )
@@ -358,6 +361,9 @@ class Dispatcher:
         if client.tracking is not None and not self.connection.is_tracked_by_proxy:
             request.is_tracked = client.tracking.should_track_next() and kind == READ
         request.first, request.mute = first, self.connection.is_next_muted()
+        if raw is None and kind == WRITE and sum(map(len, first.argv)) > SMALL_BYTES:  # keep one copy while it waits
+            request.raw, request.counts = encode_commands(batch), Counter(map(_NAME, sent))
+            request.parsed = request.first = None
         self._submit(kind, request)
 
     def _submit(self, kind: int, request: PendingPipeline) -> None:
@@ -392,8 +398,12 @@ class Dispatcher:
             return self._execute(resolved, _SPECIAL.get(name))
         if command.name == "SELECT":
             resolved.argv = [resolved.argv[0], self.connection.context.resolve_database(resolved.argv[1])]
-        size = sum(map(len, resolved.argv)) + OBJECT_BYTES * (len(resolved.argv) + 2)
-        client.transaction_bytes = client.transaction_bytes + size if client.transaction else size
+        size, objects = sum(map(len, resolved.argv)), len(resolved.argv) + 2
+        if client.transaction:
+            size, objects = size + client.transaction_bytes, objects + client.transaction_objects
+        if 0 < (limit := self.node.settings.max_request_bytes) < size + ARGUMENT_BYTES * objects:
+            return self._reject(resolved.argv, resolved, request_too_large(limit))
+        client.transaction_bytes, client.transaction_objects = size, objects
         client.transaction.append(resolved)
         self.connection.reply(QUEUED)
         return 1

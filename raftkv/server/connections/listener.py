@@ -37,6 +37,7 @@ def limits_of(settings: Settings) -> Limits:
         bulk=settings.proto_max_bulk_len,
         query_buffer=settings.client_query_buffer_limit,
         unauthenticated=True,
+        request=settings.max_request_bytes,
     )
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
+from raftkv.fast import parse
 from raftkv.machine.results import RowResults
 from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, slot_of_result
 from raftkv.server.connections.admission import attach_rights
@@ -55,7 +56,9 @@ class ReplyQueue(deque["PendingPipeline"]):
             reply = self[0].reply
             if reply is None:
                 return
-            if not self.popleft().mute and not output.is_closed:
+            request = self.popleft()
+            request.reply = b""  # the read round or log entry keeps all its requests until the last is answered
+            if not request.mute and not output.is_closed:
                 output.node.metrics.bytes_out += len(reply)
                 output.send(reply)
         self._on_empty()
@@ -103,6 +106,17 @@ class PendingPipeline(PendingRequest):
     def reply_count(self) -> int:
         """The number of replies. That of a transaction comes last."""
         return self.count
+
+    def divisible(self) -> PendingRequest | None:
+        return self if self._queue.held is None else None  # held replies are matched to their commands by position
+
+    def cut(self, count: int) -> None:
+        raw, queue = self.raw or b"", self._queue
+        self.parsed, end = parse(raw, 0, count, len(raw), len(raw))
+        rest = PendingPipeline(queue, None, self.count - count, None, None)
+        rest.raw, rest.mute = raw[end:], self.mute
+        self.raw, self.count, self.counts = raw[:end], count, None
+        queue.insert(queue.index(self) + 1, rest)
 
     def successors(self) -> Iterable[PendingRequest]:
         return islice(dropwhile(lambda request: request is not self, self._queue), 1, None)

@@ -110,6 +110,10 @@ class ReplyWriter:
         buffer = self.coalesced
         if buffer is None:
             self._write_to_transport(data)
+        elif len(data) > MAX_COALESCED_BYTES:  # coalescing would copy it twice
+            self.flush()
+            if not self.transport.is_closing():
+                self._write_to_transport(data)
         else:
             buffer += data
             self.client.socket_state.drained = False  # no reply may overtake the buffered data
@@ -128,6 +132,8 @@ class ReplyWriter:
         socket_state = self.client.socket_state
         if len(data) > SMALL_BYTES or self._writes:
             self._charge(len(data))  # before the write, because an aborted transport frees its buffer only later
+            if self.client.is_relayed and not self.node.clients.memory.relayed_replies.admits(len(data)):
+                self._evict_for(len(data))
             if self.is_evicted:
                 return
         self.transport.write(data)
@@ -148,6 +154,10 @@ class ReplyWriter:
         self.is_evicted = True
         self.mark_closed()
         self.transport.abort()
+
+    def _evict_for(self, size: int) -> None:
+        self.node.clients.memory.on_evicted(self.client.address, size)
+        self.evict()
 
     def mark_closed(self) -> None:
         self.is_closed = self.client.closing = True

@@ -13,7 +13,7 @@ RUNNING      a command will reply later                     SUSPENDED
 WAITING      ``retry``, or the last request completes       RUNNING
 SUSPENDED    ``resume``                                     RUNNING
 BATCHED      ``finish_reply``                               RUNNING
-BATCHED      ``leave_batch``, ``take_refused``              WAITING
+BATCHED      ``leave_batch``, ``take_row``                  WAITING
 any          the connection closes                          CLOSED
 ===========  =============================================  =====================================================
 

@@ -33,10 +33,10 @@ from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
 from raftkv.server.handover import HandoverListener
 from raftkv.server.link_reports import LinkReports
-from raftkv.server.memory import Cursors, MemoryBudget, MemoryManager
+from raftkv.server.memory import CLIENTS_SHARE, Cursors, MemoryBudget, MemoryManager, window_bytes
 from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
-from raftkv.server.reads import Readers
+from raftkv.server.reads import Readers, ReplyPacer
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
 from raftkv.server.shards import Memory, ShardService
@@ -56,7 +56,6 @@ from raftkv.server.writes import (
     Proposer,
     Ticker,
 )
-from raftkv.store.database.loads import REQUEST_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -130,6 +129,7 @@ class RaftGroup(Component):
             self._loop.call_soon,
             self.memory.may_build,
             self.cursors,
+            ReplyPacer(process.clients, machine, clock.monotonic, self._loop.call_later),
         )
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(
@@ -210,6 +210,8 @@ class RaftGroup(Component):
     def _make_write_path(self, settings: Settings, ram_bytes: int) -> None:
         raft, machine, process, call_soon = self.raft, self.machine, self._process, self.input_round.call_soon
         request_s = settings.request_timeout_ms / 1000
+        window, replication = window_bytes(ram_bytes), raft.replica.replication
+        replication.window_bytes = min(replication.window_bytes, window)
         self._versions = ClusterVersion(raft, machine, process.log)
         self._proposer: Proposer = Proposer(
             raft,
@@ -224,6 +226,7 @@ class RaftGroup(Component):
             refused=lambda requests: self.forwarder.take_back(requests),  # noqa: PLW0108 -- it is created next
             account=process.account,
             versions=self._versions,
+            window_bytes=window,
         )
         self.forwarder: Forwarder = Forwarder(
             raft,
@@ -235,7 +238,9 @@ class RaftGroup(Component):
             request_s=request_s,
             account=process.account,
             forwardable=self._versions.forwardable,
-            request_bytes_max=ram_bytes // REQUEST_SHARE,
+            request_bytes_max=ram_bytes // CLIENTS_SHARE,
+            window_bytes=window,
+            unsent_bytes=raft.links.unsent_bytes,
         )
         self._ticker = Ticker(raft, machine, self._time, self.forwarder.submit)
         self.blocking = BlockingService(

@@ -6,7 +6,11 @@ import ctypes
 from collections.abc import Callable
 from typing import Final
 
+M_TRIM_THRESHOLD: Final = -1
+M_MMAP_THRESHOLD: Final = -3
 M_ARENA_MAX: Final = -8
+MMAP_THRESHOLD_MAX: Final = 32 * 1024 * 1024
+"""glibc raises its threshold up to this size by itself."""
 TRIM_INTERVAL_S: Final = 2.0
 TRIM_SHARE: Final = 16
 TRIM_BYTES_MIN: Final = 4 * 1024 * 1024
@@ -20,9 +24,23 @@ def use_one_arena() -> None:
     another thread than the one that later overwrites their values, so a restarted node would grow to twice its data
     size. Separate arenas avoid lock contention, but the GIL already serializes nearly all allocations.
     """
+    _set_option(M_ARENA_MAX, 1)
+
+
+def map_large_blocks(size: int) -> None:
+    """Give each block of ``size`` bytes or more its own mapping, which returns to the system when it is freed.
+
+    In the heap, the copies of a large request leave holes that stay resident, and that the next request may not fit.
+    """
+    if size < MMAP_THRESHOLD_MAX:
+        _set_option(M_MMAP_THRESHOLD, size)
+        _set_option(M_TRIM_THRESHOLD, 2 * size)  # the ratio that glibc keeps
+
+
+def _set_option(option: int, value: int) -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:  # musl has neither arenas nor mallopt
-        mallopt(M_ARENA_MAX, 1)
+    if mallopt is not None:  # musl has none
+        mallopt(option, value)
 
 
 def release_free_memory() -> None:

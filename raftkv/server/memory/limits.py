@@ -1,17 +1,24 @@
-"""Derives a node's memory settings from its own settings and the cluster-wide ones."""
+"""Derives a node's memory settings from its own settings, the cluster-wide ones and its RAM."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from raftkv.config import CLUSTER_WIDE, TIER_POLICY, ConfigError, Settings, change
-from raftkv.store.database.loads import REQUEST_SHARE
-from raftkv.util.setting_types import MemoryLimit
+from raftkv.util.setting_types import GIB, MIB, MemoryLimit
 
-_DEFAULT_OUTPUT_LIMIT: Final = Settings().client_output_buffer_limit
+CLIENTS_SHARE: Final = 8
+"""The clients' buffers get 1 / CLIENTS_SHARE of the RAM, and so do the writes that wait for the log."""
+WINDOW_SHARE: Final = 128
+"""Writes move through the log in portions of 1 / WINDOW_SHARE of the RAM, because each step makes a copy."""
+BASE_BYTES: Final = 96 * MIB
+"""What the interpreter, the log cache, the tier and a forked child take."""
+REQUEST_COPIES: Final = 8
+REPLY_COPIES: Final = 3
+"""How many times its size a forwarded write, or a reply, takes at its peak."""
+_STOCK: Final = Settings()
 
 
 def effective_settings(own: Settings, overrides: Mapping[bytes, bytes]) -> Settings:
@@ -28,12 +35,38 @@ def tier_limit(settings: Settings, available: int) -> int:
     return MemoryLimit.in_bytes(settings.maxmemory, available) if settings.maxmemory_policy == TIER_POLICY else 0
 
 
-def with_tiered_output_limit(settings: Settings, available: int) -> Settings:
-    """Lower the default ``client_output_buffer_limit`` to what a node with ``available`` bytes of RAM can hold.
+def window_bytes(available: int) -> int:
+    """Return how much may be in flight to the leader, to the log or to a follower, given ``available`` bytes of RAM."""
+    return max(available // WINDOW_SHARE, MIB)
 
-    Under tiering, one pipeline can ask for more data than the machine has memory.
-    """
-    limit = available // REQUEST_SHARE
-    if limit < settings.client_output_buffer_limit == _DEFAULT_OUTPUT_LIMIT:
-        return replace(settings, client_output_buffer_limit=limit)
-    return settings
+
+class BufferDefaults:
+    """Lowers the default sizes of buffers to what a node with ``available`` bytes of RAM can hold."""
+
+    def __init__(self, available: int) -> None:
+        self._available = available
+        self._defaults: dict[str, int] = {}
+        """The defaults in force. A setting with any other value was chosen by the operator, and stays."""
+
+    def changes(self, settings: Settings, memory: Settings) -> dict[str, Any]:
+        """Return the new values for ``settings``, given the ``maxmemory`` and the policy in ``memory``."""
+        before, self._defaults = self._defaults, self._derive(settings, memory)
+        return {
+            name: value
+            for name, value in self._defaults.items()
+            if value != getattr(settings, name) == before.get(name, getattr(_STOCK, name))
+        }
+
+    def _derive(self, settings: Settings, memory: Settings) -> dict[str, int]:
+        ram = self._available
+        share = max(ram // CLIENTS_SHARE, MIB)
+        spare = max(ram - MemoryLimit.in_bytes(memory.maxmemory, ram) - BASE_BYTES, share)
+        # Under tiering, the values of a reply have to be loaded too.
+        output = share if tier_limit(memory, ram) else max(share, spare // REPLY_COPIES)
+        request = max(spare // REQUEST_COPIES, MIB)
+        return {
+            "client_output_buffer_limit": min(output, _STOCK.client_output_buffer_limit),
+            "max_request_bytes": request if request < GIB else 0,
+            "max_batch_bytes": min(window_bytes(ram), _STOCK.max_batch_bytes),
+            "max_pending_bytes": min(max(share, settings.max_batch_bytes), _STOCK.max_pending_bytes),
+        }

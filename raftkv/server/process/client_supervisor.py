@@ -10,6 +10,7 @@ from typing import Any, Final
 from persistence import tier
 from raftkv.config import Settings
 from raftkv.server.client_state import ClientRegistry
+from raftkv.server.memory import CLIENTS_SHARE
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment, read_process_usage
 from raftkv.util.clock import Clock
@@ -23,8 +24,6 @@ def _size_limits(settings: Settings) -> tuple[int, int]:
 
 DEFAULT_SIZE_LIMITS: Final = _size_limits(Settings())
 """The defaults allow writing 512 MiB at once but reading only 256 MiB. Only non-default limits cause a warning."""
-AUTO_MEMORY_SHARE: Final = 8
-"""With ``maxmemory_clients = auto``, the clients get 1 / AUTO_MEMORY_SHARE of the RAM."""
 
 
 class ClientSupervisor(Component):
@@ -61,6 +60,7 @@ class ClientSupervisor(Component):
             self._raise_file_limit()
         if settings.maxmemory_clients != before.maxmemory_clients:
             self._limit_memory()
+        self._clients.memory.is_scarce = self._clients.memory.limit <= settings.client_output_buffer_limit
         for client in self._clients:
             client.refresh_dispatch()  # open connections take the new limits
         if _size_limits(settings) != _size_limits(before):
@@ -101,7 +101,7 @@ class ClientSupervisor(Component):
     def _limit_memory(self) -> None:
         memory, setting, available = self._clients.memory, self._settings.maxmemory_clients, self._available
         if setting == "auto":  # one client may use its own limits in full, for as long as the others still fit
-            limit = available // AUTO_MEMORY_SHARE
+            limit = available // CLIENTS_SHARE
             memory.set_limit(limit, lambda: read_process_usage().rss_bytes + limit <= available)
         else:
             memory.set_limit(MemoryLimit.in_bytes(setting, available) or math.inf, lambda: False)
@@ -130,7 +130,7 @@ class ClientSupervisor(Component):
     def _warn_of_unreadable_values(self) -> None:
         """Warn if the limits allow writing a value that is too large to read in one reply."""
         writable, readable = limits = _size_limits(self._settings)
-        if writable > readable and limits != DEFAULT_SIZE_LIMITS:
+        if min(writable, self._settings.max_request_bytes or writable) > readable and limits != DEFAULT_SIZE_LIMITS:
             self._log.warning(
                 "values above client_output_buffer_limit can be written, but GET of one disconnects the client; use GETRANGE",
                 proto_max_bulk_len=writable,

@@ -43,7 +43,7 @@ from raftkv.server.connections import (
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
-from raftkv.server.proxy.paths import Lanes, ShardPaths
+from raftkv.server.proxy.paths import Lanes, ShardPaths, WritesInFlight
 from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
@@ -62,6 +62,7 @@ class Clients:
     def __init__(self, router: Router) -> None:
         self.router = router
         self.lanes = Lanes()
+        self.writes = WritesInFlight(router.node)
         self.by_id: dict[int, ProxyDispatcher] = {}
 
 
@@ -152,7 +153,7 @@ class ProxyDispatcher(Dispatcher):
 
     def _begin_relaying(self) -> ShardPaths:
         client = self.client
-        self._paths = ShardPaths(self._router, self._clients.lanes)
+        self._paths = ShardPaths(self._router, self._clients.lanes, self._clients.writes)
         self._transactions = Transactions(self._router, client)
         self.replies.kind = NO_KIND
         self._pinned = self.node.blocked_clients.logged_command(client.id, self.node.machine.blocked.by_origin)

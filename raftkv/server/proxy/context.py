@@ -87,9 +87,9 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
     upkeep: Upkeep | None = None
 
-    def reply_bytes_max(self, limit: int) -> int:
-        """Return the limit for the replies of an exchange, given that for one client."""
-        return max(limit, SHARED_REPLY_BYTES) if self.shared else limit
+    def reply_bytes_max(self, limit: int, clients_limit: float) -> int:
+        """Return the limit for the replies of an exchange, given those for one client and for all."""
+        return max(limit, int(min(SHARED_REPLY_BYTES, clients_limit))) if self.shared else limit
 
 
 class Sender(msgspec.Struct, frozen=True):

@@ -3,22 +3,67 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import TABLE
 from raftkv.fast.plain import Lane
 from raftkv.machine.batch import RUN
-from raftkv.server.client_state import Consistency, PendingRequest
-from raftkv.server.connections import ReadPath, WritePath
+from raftkv.protocol.encoder import encode_commands
+from raftkv.server.client_state import SMALL_BYTES, Consistency, PendingRequest
+from raftkv.server.connections import ConnectionHost, ReadPath, WritePath
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.pipelines import Scatter
 from raftkv.server.proxy.refusals import refusal_of
 from raftkv.server.proxy.router import Router
-from raftkv.util.callbacks import ignore
 
 LANES_MAX: Final = 1024
 SHARED_NAME: Final = "proxy"
 """The client name under which a shard sees the commands of a shared batch."""
+STALLED_S: Final = 1.0
+"""Writes that take longer no longer count as in flight, or a shard that is down would hold up those for the others."""
+
+
+class WritesInFlight:
+    """The large writes that the proxy has read and its shards have not answered.
+
+    Sending one makes several copies, so they take turns within :attr:`ClientMemory.window`.
+    """
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self._node = node
+        self._waiting: deque[tuple[PendingRequest, Scatter]] = deque()
+        self._sent: dict[PendingRequest, float] = {}
+        """When each stops counting."""
+        self.size = self._sent_bytes = 0
+
+    def start(self, request: PendingRequest, scatter: Scatter) -> None:
+        """Start ``scatter`` now or in its turn. Call :meth:`finish` when it is done."""
+        request.raw = request.raw or encode_commands(request.commands)
+        if len(request.raw) <= SMALL_BYTES:
+            scatter.start()
+        else:
+            self.size += len(request.raw)
+            self._waiting.append((request, scatter))
+            self._start_waiting()
+
+    def finish(self, request: PendingRequest) -> None:
+        if self._sent.pop(request, None) is not None:
+            size = len(request.raw or b"")
+            self.size, self._sent_bytes = self.size - size, self._sent_bytes - size
+            self._start_waiting()
+
+    def step(self) -> None:
+        for request in [request for request, until in self._sent.items() if until < self._node.now]:
+            self.finish(request)
+
+    def _start_waiting(self) -> None:
+        while self._waiting and self._sent_bytes < self._node.clients.memory.window:
+            request, scatter = self._waiting.popleft()
+            self._sent[request] = self._node.now + STALLED_S
+            self._sent_bytes += len(request.raw or b"")
+            scatter.start()
 
 
 class Lanes:
@@ -40,17 +85,19 @@ class ShardPaths:
     Implements :class:`ReadPath` and :class:`WritePath`.
     """
 
-    __slots__ = ("_lanes", "_queue", "_router", "_shared", "consistency", "is_used", "local", "sender")
+    __slots__ = ("_lanes", "_queue", "_router", "_shared", "_writes", "consistency", "is_used", "local", "sender")
 
     consistency: Consistency
     sender: Sender
     local: tuple[ReadPath, WritePath]
     """This node's own paths, for transactions without keys."""
 
-    def __init__(self, router: Router, lanes: Lanes) -> None:
+    def __init__(self, router: Router, lanes: Lanes, writes: WritesInFlight) -> None:
+        self._writes = writes
         self._router = router
         self._lanes = lanes
-        self._queue: deque[Scatter] = deque()
+        self._queue: deque[Callable[[], None]] = deque()
+        """What starts each request. The first is in flight."""
         self._shared: Sender | None = None
         self.is_used = False
         """Whether the client has come to use these paths, which means that its earlier requests have completed."""
@@ -79,13 +126,13 @@ class ShardPaths:
 
     def _start(self, request: PendingRequest, *, writes: bool) -> None:
         self.is_used = True
-        if not request.is_shared:
-            self._queue.append(scatter := Scatter(self._router, self.sender, request, self._next, writes=writes))
-            if len(self._queue) == 1:
-                scatter.start()
-        else:  # none of its clients has anything else in flight
-            sender = self.sender if len(request.rows) == 1 else self._shared_sender()
-            Scatter(self._router, sender, request, ignore, writes=writes).start()
+        sender = self._shared_sender() if request.is_shared and len(request.rows) > 1 else self.sender
+        scatter = Scatter(self._router, sender, request, partial(self._finished, request), writes=writes)
+        start = partial(self._writes.start, request, scatter) if writes else scatter.start
+        if not request.is_shared:  # otherwise none of its clients has anything else in flight
+            self._queue.append(start)
+        if request.is_shared or len(self._queue) == 1:
+            start()
 
     def _shared_sender(self) -> Sender:
         if self._shared is None:
@@ -94,7 +141,9 @@ class ShardPaths:
             )
         return self._shared
 
-    def _next(self) -> None:
-        self._queue.popleft()
-        if self._queue:
-            self._queue[0].start()
+    def _finished(self, request: PendingRequest) -> None:
+        self._writes.finish(request)
+        if not request.is_shared:
+            self._queue.popleft()
+            if self._queue:
+                self._queue[0]()

@@ -112,7 +112,9 @@ class Pool:
     async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
         node = self.node
         request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True, OWN_KEY: destination.is_own}
-        upstream = Upstream(destination, node.settings.node_id if target is None else target.node_id, self._forget)
+        upstream = Upstream(
+            destination, node.settings.node_id if target is None else target.node_id, node.clients.memory, self._forget
+        )
         if target is None:
             connect_in_process(upstream, self._serve(request))
         else:

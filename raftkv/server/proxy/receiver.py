@@ -162,7 +162,7 @@ class UpstreamReceiver(Dispatcher):
         connection, context, output = self.connection, self._announced, self.connection.output
         if context.survey or context.upkeep is not None or self._is_login_outdated():
             connection.fast_path = False
-        output.limit_floor = context.reply_bytes_max(0)
+        output.limit_floor = context.reply_bytes_max(0, self.node.clients.memory.limit)
         # A shared batch would bypass send(), and applies the usual limit to each row.
         has_usual_limit = output.limit_floor <= self.node.settings.client_output_buffer_limit
         connection.shares_batches = has_usual_limit and not context.scripts

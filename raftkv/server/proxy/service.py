@@ -32,6 +32,7 @@ class Proxy(Component):
         self._node = node
         self.router = Router(node, self.serve)
         self._clients = Clients(self.router)
+        self.writes = self._clients.writes
         self._tracking = ProxyTracking(self.router)
         self._seen: object = None
         self._is_stale = True
@@ -78,6 +79,7 @@ class Proxy(Component):
         if self._clients.by_id:  # a change may have come between accepting the first connection and its start
             self._reload()
         self._tracking.step()
+        self.writes.step()
         self.router.pool.sweep()
         self.router.sessions.step()
 

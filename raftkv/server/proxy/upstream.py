@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
+from raftkv.server.client_state import ClientMemory
 from raftkv.server.proxy.context import FAILED, Context, encode_frame
 from raftkv.server.telemetry import containment
 
@@ -37,7 +38,9 @@ class Upstream(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, destination: Destination, node_id: str, on_closed: Callable[[Upstream], None]) -> None:
+    def __init__(
+        self, destination: Destination, node_id: str, memory: ClientMemory, on_closed: Callable[[Upstream], None]
+    ) -> None:
         self.destination = destination
         self.node_id = node_id
         self.target: TunnelTarget | None = None
@@ -56,7 +59,7 @@ class Upstream(asyncio.Protocol):
         """The context that the other end has, if known."""
         self.on_stream: Callable[[bytes], None] | None = None
         """Receives all input if set, and empty bytes at the end."""
-        self._on_closed = on_closed
+        self._memory, self._on_closed = memory, on_closed
         self._answered: Answered | None = None
         self._buffer = bytearray()
         self._at = self._missing = self._room = 0
@@ -72,7 +75,7 @@ class Upstream(asyncio.Protocol):
         must be open and not busy.
         """
         self._answered, self._at, self._missing = answered, 0, count
-        self._room = context.reply_bytes_max(self.bytes_max)
+        self._room = context.reply_bytes_max(self.bytes_max, self._memory.limit)
         self.write(replace(context, scripts=True) if _SCRIPT_NAME.search(data) else context, head + data)
 
     def write(self, context: Context, data: bytes) -> None:
@@ -88,6 +91,23 @@ class Upstream(asyncio.Protocol):
         if not self.transport.is_closing():
             self._cause = cause
             self.transport.abort()
+
+    # ------------------------------------------------------------ maxmemory_clients
+    @property
+    def address(self) -> str:
+        return "?:0" if self.context is None else self.context.address
+
+    @property
+    def is_evictable(self) -> bool:
+        """A blocking command's element can be put back only once all of it has arrived."""
+        return not (self.is_patient or self.transport.is_closing())
+
+    def held_bytes(self) -> int:
+        return len(self._buffer)
+
+    def evict(self) -> None:
+        self.is_repeatable = False
+        self.abort("the buffers of all clients together are above maxmemory_clients")
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -118,6 +138,7 @@ class Upstream(asyncio.Protocol):
             if buffer:
                 data = bytes(buffer)
                 buffer.clear()
+                self._memory.release(self)
             self._answered = None
             answered(data, "")
         elif not buffer:
@@ -125,11 +146,15 @@ class Upstream(asyncio.Protocol):
         elif len(buffer) > self._room:
             self.is_repeatable = False
             self.abort("the replies are above client_output_buffer_limit")
+        else:
+            self._memory.charge(self, len(buffer))
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._on_closed(self)
+        self._memory.release(self)
         answered, self._answered = self._answered, None
         if answered is not None:
             answered(bytes(self._buffer), self._cause)
+        self._buffer.clear()
         if self.on_stream is not None:
             self.on_stream(b"")

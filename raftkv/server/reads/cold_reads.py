@@ -10,6 +10,7 @@ command or a transaction is atomic, so it needs all its values in memory at once
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -37,6 +38,8 @@ periodic step handles the remainder.
 
 Rerun: TypeAlias = Callable[[list["PendingRequest"], RaftKVError | None], None]
 """Runs requests that have already passed their gate, or fails them with the error."""
+RunSlice: TypeAlias = Callable[[int], tuple[RowResults, int]]
+"""Runs up to this many commands of a request, and makes the rest a request of its own."""
 
 
 class _Wait:
@@ -86,6 +89,9 @@ class ColdReads:
         self._by_client: dict[int, _Wait] = {}
         self._resumed: _Wait | None = None
         """The request that is running again at this moment."""
+        self._large: deque[tuple[_Wait, list[ColdValue], int]] = deque()
+        self._large_bytes = 0
+        """The fetches of several slices that have not started, and the size of those that have."""
         self._fetched_bytes = 0
         """What has been fetched since room was last made."""
 
@@ -120,7 +126,9 @@ class ColdReads:
             wait.followers.append((request, rerun))
         return wait is not None
 
-    def run(self, context: Context, request: PendingRequest, rerun: Rerun) -> tuple[RowResults, int] | None:
+    def run(
+        self, context: Context, request: PendingRequest, rerun: Rerun, run_slice: RunSlice | None = None
+    ) -> tuple[RowResults, int] | None:
         """Run a request as :meth:`Runner.run_rows` does, or return None and pass it to ``rerun`` after a fetch."""
         machine, raw = self._machine, request.raw or b""
         wait = self._resumed
@@ -128,7 +136,9 @@ class ColdReads:
             keys = ColdKeys(machine)
             end, count = keys.add_commands(request.database, raw, SLICE_BYTES if _may_slice(request) else UNLIMITED)
             if not keys.size:
-                return machine.runner.run_rows(context, request, writes=False)
+                return (
+                    run_slice(request.count) if run_slice else machine.runner.run_rows(context, request, writes=False)
+                )
             wait = _Wait(request, rerun)
             wait.end, wait.count = end, count
         else:
@@ -145,6 +155,8 @@ class ColdReads:
             if self._must_fetch(wait, keys):
                 return None
             keys.install(wait.records)
+            if run_slice and not wait.start:
+                return run_slice(wait.count)
             if len(commands) == len(raw):
                 return machine.runner.run_rows(context, request, writes=False)
             part = machine.runner.run_encoded(context, commands, wait.count, request.proto, room, writes=False)
@@ -195,7 +207,26 @@ class ColdReads:
         misses = max(len(stubs), readers)
         wait.misses += misses
         self._prefetcher.misses += misses
-        self._prefetcher.fetcher.fetch(stubs, partial(self._on_fetched, wait))
+        if (size := sum([stub.size for stub in stubs])) > 2 * SLICE_BYTES:
+            self._large.append((wait, stubs, size))
+            self._start_large()
+        else:
+            self._prefetcher.fetcher.fetch(stubs, partial(self._on_fetched, wait))
+
+    def _start_large(self) -> None:
+        """Fetches take turns, and each keeps its records until the last arrives. So all share one request's limit."""
+        while self._large:
+            wait, stubs, size = self._large[0]
+            if self._large_bytes and 2 * (self._large_bytes + size) > stubs[0].store.request_bytes_max:
+                return
+            self._large.popleft()
+            self._large_bytes += size
+            self._prefetcher.fetcher.fetch(stubs, partial(self._on_large_fetched, wait, size))
+
+    def _on_large_fetched(self, wait: _Wait, size: int, records: Records) -> None:
+        self._large_bytes -= size
+        self._start_large()
+        self._on_fetched(wait, records)
 
     def _on_fetched(self, wait: _Wait, records: Records) -> None:
         wait.records |= records

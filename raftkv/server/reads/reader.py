@@ -22,13 +22,13 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, PendingRequest, SharedBatch
-from raftkv.server.reads.cold_reads import ColdReads, Rerun
+from raftkv.server.reads.cold_reads import ColdReads, Rerun, RunSlice
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.index_builder import IndexBuilder
+from raftkv.server.reads.pacing import ReplyPacer
 from raftkv.server.telemetry import containment
 
 if TYPE_CHECKING:
-    from raftkv.indexes.collection import Collection
     from raftkv.server.tier import Prefetcher
 
 UNSENT_BYTES_MAX: Final = 1024 * 1024
@@ -50,6 +50,7 @@ class Readers:
         next_turn: Callable[[Callable[[], None]], object] | None = None,
         may_build: Callable[[bool], bool] = lambda _is_new: True,
         node: ReadingNode | None = None,
+        pacer: ReplyPacer | None = None,
     ) -> None:
         """Without a ``prefetcher``, reads load cold values synchronously. ``next_turn`` schedules the steps of index
         builds; without it, a read finishes the build that it needs synchronously. ``may_build`` pauses them.
@@ -60,7 +61,7 @@ class Readers:
         self._builder = builder
 
         def make(consistency: Consistency) -> Reader:
-            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder, node)
+            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder, node, pacer)
 
         self._make = make
         self.linearizable = make(LINEARIZABLE)
@@ -97,8 +98,10 @@ class Reader:
         cold: ColdReads | None = None,
         builder: IndexBuilder | None = None,
         node: ReadingNode | None = None,
+        pacer: ReplyPacer | None = None,
     ) -> None:
         self._node = node
+        self._pacer, self._gates = pacer, gates
         self._cold = cold
         self._builder = builder
         self.consistency = consistency
@@ -115,7 +118,7 @@ class Reader:
         the log's time has advanced.
         """
         self._held: dict[PendingRequest, list[PendingRequest]] = {}
-        """Each read that waits for an index to be built, with the later reads of its client."""
+        """Each read that waits for an index to be built or for its client to read, with the later reads of its client."""
 
     def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
@@ -216,33 +219,41 @@ class Reader:
         machine, keyspace = self._machine, context.keyspace
         behind = {later for request in self._ahead for later in request.successors()} if self._ahead else set()
         held = self._held_successors(self._held) if self._held else {}
-        rerun = None if cold is None else self._rerun(started, now_ms)
+        rerun = self._rerun(started, now_ms)
+        pacer = self._pacer if self._pacer is not None and self._pacer.is_needed else None
         finished: list[PendingRequest] = []
         total = missed = 0
-        for request in requests:
+        requests.reverse()
+        while requests:
+            request = requests.pop()
             if held and request in held and request not in behind:
                 held[request].append(request)
                 continue
-            context.db_index, context.user = request.database, "" if request.client is None else request.client.user
-            context.opened_cursors = ()
+            if behind and request in behind:
+                ahead.append(request)
+                continue
+            if cold is not None and cold.follows(request, rerun):
+                continue
+            client = request.client
+            if pacer is not None and client is not None and pacer.must_wait(client):
+                pacer.wait(client, partial(self._gates.await_valid_state, self._hold(request, rerun, held)))
+                continue
+            context.db_index, context.user = request.database, "" if client is None else client.user
+            context.opened_cursors, count, run_slice = (), request.count, None
+            if pacer is not None and (own := pacer.divisible(request)) is not None:
+                request, run_slice = own, partial(pacer.run_slice, context, own)
             try:
-                if request.raw is None:
-                    request.raw = encode_commands(request.commands)
-                if cold is None or rerun is None:
-                    found = machine.runner.run_rows(context, request, writes=False)
-                elif behind and request in behind:
-                    found = [], 0  # postponed below; it must not join its client's queue for cold values before then
-                elif cold.follows(request, rerun) or (replies := cold.run(context, request, rerun)) is None:
+                if (found := self._execute(context, request, cold, rerun, run_slice)) is None:
                     continue
-                else:
-                    found = replies
             except Exception as error:  # noqa: BLE001 -- fails this request only
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
                 _abandon([request], error)
                 finished.append(request)
                 continue
+            if request.count < count:  # it was cut
+                requests.append(next(iter(request.successors())))
             index, context.awaited_index = context.awaited_index, None
-            if keyspace.observed_expiry_ms > machine.stamp_ms or (behind and request in behind):
+            if keyspace.observed_expiry_ms > machine.stamp_ms:
                 keyspace.observed_expiry_ms = 0
                 _discard_cursors(context)
                 ahead.append(request)
@@ -250,23 +261,44 @@ class Reader:
                 continue
             if index is not None:
                 _discard_cursors(context)
-                self._hold(request, index, self._rerun(started, now_ms))
-                held |= self._held_successors([request])
+                assert self._builder is not None
+                self._builder.wait(index, self._hold(request, rerun, held))
                 continue
             finished.append(request)
             total += request.count
             results, misses = found
             missed += misses
+            if pacer is not None and client is not None and request.group is None:
+                pacer.note_replies(client, results[0])
             request.complete(results)
+            del found, results  # before the next replies are built
         self._account.misses += missed
         self._account.hits += total - missed
         return finished
 
-    def _hold(self, request: PendingRequest, index: Collection, rerun: Rerun) -> None:
-        """Run a read again once ``index`` is built. It has passed its gate, so any later state will do."""
-        assert self._builder is not None
+    def _execute(
+        self,
+        context: Context,
+        request: PendingRequest,
+        cold: ColdReads | None,
+        rerun: Rerun,
+        run_slice: RunSlice | None,
+    ) -> tuple[RowResults, int] | None:
+        if request.raw is None:
+            request.raw = encode_commands(request.commands)
+        if cold is not None:
+            return cold.run(context, request, rerun, run_slice)
+        return run_slice(request.count) if run_slice else self._machine.runner.run_rows(context, request, writes=False)
+
+    def _hold(
+        self, request: PendingRequest, rerun: Rerun, held: dict[PendingRequest, list[PendingRequest]]
+    ) -> Callable[[RaftKVError | None], None]:
+        """Hold a read, add its successors to ``held``, and return the function that runs them all. They have passed
+        their gate, so any later state will do.
+        """
         self._held[request] = []
-        self._builder.wait(index, lambda error: rerun([request, *self._held.pop(request)], error))
+        held |= self._held_successors([request])
+        return lambda error: rerun([request, *self._held.pop(request)], error)
 
     def _held_successors(self, requests: Iterable[PendingRequest]) -> dict[PendingRequest, list[PendingRequest]]:
         """Return the later reads of the clients of held ``requests``, each with the queue that it must join."""
@@ -293,9 +325,12 @@ class Reader:
         """Continue :meth:`_run_shared` where the fast path has stopped. Return the number of further nil replies."""
         machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
         size, missed, room = 0, 0, batch.max_reply_bytes
+        is_paced = self._pacer is not None and self._pacer.is_needed
         while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
             context.user, context.opened_cursors = batch.socket_states[row].owner.client.user, ()
             raw, count = batch.rows[row], batch.sizes[row]
+            if is_paced and (count > 1 or batch.socket_states[row].owner.client.is_relayed):
+                break
             try:
                 parsed = parse_short(raw, count)
                 result = machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)

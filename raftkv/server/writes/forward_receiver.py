@@ -11,11 +11,19 @@ from raftkv.errors import InvariantError, NoLeaderError, ProtocolError, RaftKVEr
 from raftkv.machine.batch import FORWARDABLE, FORWARDED, PLAIN, RUN, TXN, Group, groups, timestamp_of
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
+from raftkv.machine.results import EncodedReplies
 from raftkv.machine.validation import validate_group
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
-from raftkv.protocol.sizes import exceeds
-from raftkv.server.client_state import PendingGroup, PendingRequest, by_group, complete_entry, encode_groups
+from raftkv.protocol.sizes import exceeds, payload_bytes
+from raftkv.server.client_state import (
+    SMALL_BYTES,
+    PendingGroup,
+    PendingRequest,
+    by_group,
+    complete_entry,
+    encode_groups,
+)
 from raftkv.server.writes.forward_protocol import MESSAGE_BYTES, BatchId, Message, Rejection, Response, Send, wire_error
 from raftkv.server.writes.proposer import Proposer
 
@@ -37,7 +45,12 @@ class ForwardReceiver:
         proposer: Proposer,
         send: Send,
         call_soon: Callable[[Callable[[], None]], object],
+        room: Callable[[str], float],
     ) -> None:
+        """``room`` returns how many more bytes should wait in the link to a peer."""
+        self._room = room
+        self._large_bytes = 0
+        """The size of the large replies that wait for :meth:`_flush`."""
         self._core = core
         self._machine = machine
         self._proposer = proposer
@@ -83,7 +96,7 @@ class ForwardReceiver:
                 msg = f"a batch holds a group of kind {group.kind}"
                 raise InvariantError(msg)
             kind = group.kind if group.run is None else RUN
-            done = partial(self._respond, peer, number, proto, kind)
+            done = partial(self._respond if message.batch is None else self._respond_if_room, peer, number, proto, kind)
             if kind == PLAIN:
                 request = PendingGroup(group, commands, proto, done, is_pipeline=True)
                 request.max_reply_bytes = self.reply_bytes_max
@@ -124,6 +137,17 @@ class ForwardReceiver:
         rejection = Rejection(batch.sequence, batch.attempt, wire_error(error))
         self._send(peer, Message([], [], b"", [], rejections=[rejection]))
 
+    def _respond_if_room(
+        self, peer: str, number: int, proto: int, kind: int, result: Any, error: RaftKVError | None
+    ) -> None:
+        """Leave out large replies that would pile up here. The origin of a batch also gets them from its own apply."""
+        size = result.size if type(result) is EncodedReplies else payload_bytes(result)
+        if SMALL_BYTES < size <= self.reply_bytes_max:
+            if self._large_bytes + size > self._room(peer):
+                return
+            self._large_bytes += size
+        self._respond(peer, number, proto, kind, result, error)
+
     def _respond(self, peer: str, number: int, proto: int, kind: int, result: Any, error: RaftKVError | None) -> None:
         error = result if isinstance(result, RaftKVError) else error
         if error is not None:
@@ -152,7 +176,7 @@ class ForwardReceiver:
         self._responses.setdefault(peer, []).append(response)
 
     def _flush(self) -> None:
-        responses, self._responses = self._responses, {}
+        responses, self._responses, self._large_bytes = self._responses, {}, 0
         for peer, ready in responses.items():
             start = size = 0
             for end, response in enumerate(ready, 1):

@@ -40,6 +40,7 @@ class _Batch:
     deadline: float
     open: int
     """The number of requests that have not completed."""
+    size: int
     attempts: int = 0
     rejections: int = 0
     """The number of attempts that the leader rejected. If it equals ``attempts``, the batch has definitely not been
@@ -85,6 +86,7 @@ class ForwardSession:
         self._on_finished = on_finished
         self.pending: dict[int, _Batch] = {}
         """The pending batches by sequence number, ascending."""
+        self.pending_bytes = 0
         self._open: dict[int, _Batch] = {}
         """The batch of each incomplete request, by request number."""
         self._unsent: deque[_Batch] = deque()
@@ -115,7 +117,8 @@ class ForwardSession:
 
         The caller must have set the leader with :meth:`route`, and :attr:`has_room` must be true.
         """
-        batch = _Batch(first, requests, now, deadline, len(requests))
+        batch = _Batch(first, requests, now, deadline, len(requests), sum([len(item.raw or b"") for item in requests]))
+        self.pending_bytes += batch.size
         if not self._transmit(batch, next(reversed(self.pending), 0)):
             self._unsent.append(batch)
         self.pending[first] = batch
@@ -182,7 +185,7 @@ class ForwardSession:
         del self._open[response.number]
         batch.open -= 1
         if not batch.open:
-            del self.pending[batch.sequence]
+            self.pending_bytes -= self.pending.pop(batch.sequence).size
         fits = deliver(request, response)
         if not batch.open:
             self._finished(batch)
@@ -250,7 +253,7 @@ class ForwardSession:
 
     def _close(self, batch: _Batch) -> list[PendingRequest]:
         """Stop tracking a forwarded batch of writes, and return the batch's requests that have no reply yet."""
-        del self.pending[batch.sequence]
+        self.pending_bytes -= self.pending.pop(batch.sequence).size
         numbered = enumerate(batch.requests, batch.sequence)
         return [request for number, request in numbered if self._open.pop(number, None) is not None]
 

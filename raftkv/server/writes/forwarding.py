@@ -13,6 +13,7 @@ issue 26).
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -88,13 +89,16 @@ class Forwarder(Component):
         account: Accounting,
         forwardable: Callable[[str, Held], Held] = lambda _leader, held: held,
         request_bytes_max: int = REPLY_BYTES_MAX,
+        window_bytes: float = math.inf,
+        unsent_bytes: Callable[[str], int] = lambda _peer: 0,
     ) -> None:
         """``forwardable`` filters the queued requests before they are forwarded. It fails those that the leader must
         not receive because it runs an older release. ``request_bytes_max`` is the memory that this node can spare
-        for the replies to one request of a peer.
+        for the replies to one request of a peer. Writes are held while ``window_bytes`` are on their way to the leader.
         """
         self._raft = raft
         self._request_bytes_max = request_bytes_max
+        self._window_bytes = window_bytes
         self._machine = machine
         self._proposer = proposer
         self._clock = clock
@@ -109,11 +113,15 @@ class Forwarder(Component):
         self._returned: list[PendingRequest] = []
         """Requests that the local proposer has returned in this event loop iteration."""
         self._held: Held = deque()
+        self._held_bytes = 0
+        """The size of the held requests. After a failure or a change of leader, the next :meth:`step` corrects it."""
         self._sent: dict[int, _Sent] = {}
         self._session = ForwardSession(
             origin, machine.origins, self._send, call_soon, account, self._batch_finished, machine.runner.authors
         )
-        self._receiver = ForwardReceiver(raft.replica.core, machine, proposer, self._send, call_soon)
+        self._receiver = ForwardReceiver(
+            raft.replica.core, machine, proposer, self._send, call_soon, lambda peer: window_bytes - unsent_bytes(peer)
+        )
         self._forwardable = forwardable
 
     def attach(self, events: GroupEvents) -> None:
@@ -134,6 +142,10 @@ class Forwarder(Component):
                 self._route(kept)
         else:
             self._route(request)
+
+    def pending_bytes(self) -> int:
+        """Return the size of this node's writes that wait to be proposed, or for the leader's response."""
+        return self._held_bytes + self._session.pending_bytes + self._proposer.own_waiting_bytes
 
     def before_entry(self, submit: Callable[[], None]) -> None:
         """Call ``submit`` as late as is possible without delaying the writes that it submits."""
@@ -181,6 +193,7 @@ class Forwarder(Component):
                 request.fail(_too_many_held())
             else:
                 self._held.append((request, until))
+                self._held_bytes += len(request.raw)
         self.retry()
 
     def _requeue(self, requests: Sequence[PendingRequest], until: float) -> None:
@@ -255,7 +268,7 @@ class Forwarder(Component):
         has_session = self._machine.cluster_version in FORWARDING_SESSIONS or bool(self._session.pending)
         if not has_session:  # only in a session can this node make up for a response that is too large to send
             self._held = deque((part, until) for request, until in self._held for part in request.split())
-        while self._held and self._session.has_room:
+        while self._held and self._session.has_room and self._session.pending_bytes < self._window_bytes:
             in_session = has_session and _is_forwardable(self._held[0][0])
             batch, commands = self._take(has_session=has_session)
             requests = [request for request, _ in batch]
@@ -287,6 +300,7 @@ class Forwarder(Component):
                 break
             batch.append(held.popleft())
             commands += request.count
+            self._held_bytes -= len(request.raw or b"")
             if alone:
                 break
         return batch, commands
@@ -305,7 +319,7 @@ class Forwarder(Component):
         self._call_soon(self.retry)
 
     def _batch_finished(self) -> None:
-        if self._held and not self._session.pending:
+        if self._held and (not self._session.pending or self._window_bytes < self.pending_bytes()):
             self.retry()
 
     def on_link(self, peer: str, up: bool) -> None:
@@ -320,6 +334,7 @@ class Forwarder(Component):
 
     def step(self) -> None:
         """Fail the writes that have timed out, and look for a leader for the others."""
+        self._held_bytes = sum([len(request.raw or b"") for request, _ in self._held])
         if not (self._sent or self._held or self._session.pending):
             return
         now, raft = self._clock.monotonic(), self._raft

@@ -79,10 +79,11 @@ class Proposer:
         refused: Callable[[list[PendingRequest]], None],
         account: Accounting,
         versions: ClusterVersion | None = None,
+        window_bytes: float = math.inf,
     ) -> None:
         """``refused`` receives the requests that were definitely not proposed because this node is not the leader.
         ``round_trip_s`` returns the network's round-trip time to a majority. ``pending_bytes_max`` limits the bytes that
-        wait, and also those in flight.
+        wait, and also those in flight, as does ``window_bytes``.
         """
         self._replicator = replicator
         self._machine = machine
@@ -93,10 +94,13 @@ class Proposer:
         self._round_trip_s = round_trip_s
         self._entry_bytes_max = entry_bytes_max
         self._pending_bytes_max = pending_bytes_max
+        self._in_flight_bytes_max = min(pending_bytes_max, window_bytes)
         self._refused = refused
         self._account = account
         self._waiting: deque[PendingRequest] = deque()
         self._waiting_bytes = self._waiting_commands = 0
+        self.own_waiting_bytes = 0
+        """The waiting bytes that no other node has forwarded."""
         self._in_flight = self._in_flight_bytes = 0
         self._proposed_at = 0.0
         self._scheduled = self._has_timer = False
@@ -126,6 +130,8 @@ class Proposer:
                 return
         self._waiting.append(request)
         self._waiting_bytes += size
+        if not request.is_remote:
+            self.own_waiting_bytes += size
         self._waiting_commands += request.count
         if not self._scheduled:
             self._scheduled = True
@@ -178,7 +184,7 @@ class Proposer:
                     self._call_later(max(pause, TIMER_SLACK_S), self._on_timer)
                 return False
         return (
-            self._in_flight_bytes < self._pending_bytes_max
+            self._in_flight_bytes < self._in_flight_bytes_max
             and (self.governor is None or self.governor.allows(self._in_flight_bytes))
             and (self.versions is None or not self.versions.would_rise)
         )
@@ -213,6 +219,8 @@ class Proposer:
                 break
             taken.append(waiting.popleft())
             size += raw_size
+            if not request.is_remote:
+                self.own_waiting_bytes -= raw_size
             commands += request.count
             if request.group is not None and request.group.kind == ALARM:
                 # End the entry here. Otherwise a later script in it would see the alarm only on nodes that have a
@@ -287,7 +295,7 @@ class Proposer:
             self._call_soon(self._end_gathering)
         waiting = list(self._waiting)
         self._waiting.clear()
-        self._waiting_bytes = self._waiting_commands = 0
+        self._waiting_bytes = self.own_waiting_bytes = self._waiting_commands = 0
         return waiting
 
 

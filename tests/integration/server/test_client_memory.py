@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -11,6 +12,8 @@ import redis
 from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.trouble import limit_memory
+from tests.injected import limits
+from tests.integration.conftest import wait_for_version
 from tests.integration.grpc_api.calls import connect, failure, with_grpc
 from tests.integration.wire import resp
 from tests.ports import free_ports
@@ -60,3 +63,48 @@ def test_grpc_messages_count(make_cluster):
             with connect(address) as db:
                 failure(call, db)
         assert (client.info("stats")["evicted_clients"], client.exists("other")) == (2, 0)
+
+
+@pytest.mark.parametrize("policy", [{}, {"maxmemory": "4mb", "maxmemory_policy": "tier"}], ids=["hot", "cold"])
+def test_a_client_that_reads_may_pipeline_more_replies_than_the_limit(make_cluster, policy):
+    cluster = make_cluster(1, start=False, fsync="no", maxmemory_clients="2mb", **policy)
+    cluster.start_patched(0, Patch.of(limits.wait_for_slow_readers))
+    cluster.wait_ready()
+    wait_for_version(cluster)
+    values = [b"%05d" % number * 20_000 for number in range(100)]
+    with redis.Redis(port=cluster.ports[0]) as client:
+        pipeline, expected = client.pipeline(transaction=False), []
+        for key, value in enumerate(values):
+            client.set(key, value)
+        for key in [*range(100)] * 5:
+            pipeline.get(key).getrange(key, 0, 4).get("absent")
+            expected += values[key], values[key][:5], None
+        assert pipeline.execute() == expected
+        assert client.info("commandstats")["cmdstat_get"]["calls"] == 1000
+        assert client.info("stats")["evicted_clients"] == 0
+
+
+def test_a_client_may_send_a_whole_pipeline_before_it_reads(make_cluster):
+    cluster = make_cluster(1, fsync="no", maxmemory_clients="64mb")
+    key, value = bytes(20_000), bytes(20_000)
+    with redis.Redis(port=cluster.ports[0], socket_timeout=30) as client:
+        client.set(key, value)
+        pipeline = client.pipeline(transaction=False)
+        for _ in range(2200):
+            pipeline.get(key)
+        assert pipeline.execute() == [value] * 2200
+
+
+def test_many_writers_wait_instead_of_failing(make_cluster):
+    sizes = {"maxmemory_clients": "16mb", "max_pending_bytes": "4mb", "max_batch_bytes": "64kb"}
+    cluster = make_cluster(1, fsync="no", **sizes)
+
+    def write(_):
+        with redis.Redis(port=cluster.ports[0]) as client:
+            pipeline = client.pipeline(transaction=False)
+            for _ in range(20):
+                pipeline.set("k", bytes(20_000))
+            return pipeline.execute()
+
+    with ThreadPoolExecutor(200) as pool:
+        assert [*pool.map(write, range(200))] == [[True] * 20] * 200

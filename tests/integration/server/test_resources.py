@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 import redis
@@ -28,12 +28,13 @@ BUGS = {
     memory_bugs.record_baselines_beyond_maxmemory: ["history"],
     memory_bugs.keep_loaded_values: ["script appends"],
     memory_bugs.log_every_command: ["wide write"],
-    memory_bugs.keep_default_output_limit: ["pipeline reads"],
+    memory_bugs.keep_stock_defaults: ["many huge replies", "huge transaction"],
     memory_bugs.keep_loaded_values_in_savepoints: ["schema", "transaction expires"],
     memory_bugs.keep_what_scripts_write: ["script copies a hot value"],
 }
 """The requests that expose each bug."""
 REFUSED_MIDWAY = ["script takes, then is wide", "script pins all"]
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a control group")
 
 
 @pytest.fixture
@@ -47,8 +48,8 @@ def node(make_cluster):
 def make_target(tmp_path):
     made = []
 
-    def make(shards=1, nodes=1, patch=AS_IF_CAPPED):
-        settings = SHORT_SEGMENTS | resources.SETTINGS
+    def make(shards=1, nodes=1, patch=AS_IF_CAPPED, **more):
+        settings = SHORT_SEGMENTS | resources.SETTINGS | more
         made.append(ShardedCluster(tmp_path, nodes, ports=free_ports, proxy=shards > 1, **settings))
         return Target(made[-1], shards, patch)
 
@@ -118,12 +119,34 @@ def test_the_oracles_detect_an_injected_bug(make_target, bug):
         resources.run(make_target(patch=AS_IF_CAPPED + Patch.of(bug)), BUGS[bug])
 
 
+def test_large_writes_and_many_clients_stay_within_the_memory(make_target):
+    target = make_target(maxmemory_policy="noeviction")
+    resources.run(target, ["huge argument", "many write pipelines", "many large replies"], keys=0)
+    assert target.refusals == 1
+
+
 @pytest.mark.soak
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a control group")
+@needs_root
 @pytest.mark.parametrize("seed", range(1, 1 + scaled(6)))
 def test_random_combinations_under_a_memory_cap(make_target, monkeypatch, seed):
-    # Each node is then a child of this process, and so inherits its group.
     target = make_target(*resources.topology_of(seed), NEW_INTERPRETER)
+    with capped(target, monkeypatch):
+        resources.run(target, resources.requests_of(seed))
+
+
+@pytest.mark.soak
+@needs_root
+@pytest.mark.parametrize("topology", resources.TOPOLOGIES, ids=str)
+@pytest.mark.parametrize(("policy", "keys"), [("tier", 500), ("noeviction", 150)])
+def test_buffers_under_a_memory_cap(make_target, monkeypatch, topology, policy, keys):
+    target = make_target(*topology, NEW_INTERPRETER, maxmemory_policy=policy)
+    with capped(target, monkeypatch):
+        resources.run(target, [*resources.BUFFER_REQUESTS], keys)
+
+
+@contextmanager
+def capped(target, monkeypatch):
+    """Start each node in a control group. It must be a child of this process, to inherit the group."""
     with ExitStack() as stack:
         for number, shard in enumerate(target.cluster.shards):
             groups = [stack.enter_context(MemoryGroup(f"fuzz-{number}-{node}")) for node in range(len(shard.members))]
@@ -132,7 +155,7 @@ def test_random_combinations_under_a_memory_cap(make_target, monkeypatch, seed):
             starts = [group.entered()(shard.start) for group in groups]
             monkeypatch.setattr(shard, "start", lambda node, starts=starts: starts[node](node))
         stack.callback(target.cluster.close)
-        resources.run(target, resources.requests_of(seed))
+        yield
 
 
 def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
@@ -172,7 +195,7 @@ def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader
         def limit(node):
             return int(node.config_get("client-output-buffer-limit")["client-output-buffer-limit"])
 
-        assert limit(db) == 256 * resources.MIB
+        assert limit(db) == 80 * resources.MIB // 3
         db.config_set("maxmemory", resources.MAXMEMORY, "maxmemory-policy", "tier")
         cluster.wait_until(lambda: limit(db) == limit(follower) == resources.RAM // 8, "the lower limit")
         follower.config_set("client-output-buffer-limit", "256mb")

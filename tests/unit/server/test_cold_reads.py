@@ -348,3 +348,12 @@ def test_a_fetch_is_spread_over_the_readers_only_while_the_disk_is_slow(world, r
         world.finish_jobs()
         timed.fetch(stubs, len)
     assert len(world.jobs) == batches
+
+
+def test_large_fetches_take_turns(world, monkeypatch):
+    monkeypatch.setattr(cold_reads, "SLICE_BYTES", BYTES // 4)
+    world.store.request_bytes_max = 3 * BYTES
+    world.read(*(requests := [Request(f"GET {key}") for key in "abc"]))
+    assert len(world.jobs) == 1
+    world.finish_jobs()
+    assert [request.got for request in requests] == [[[value_of(key)]] for key in (b"a", b"b", b"c")]

@@ -81,7 +81,15 @@ class Node:
             account=self,
         )
         self.forwarder = Forwarder(
-            self, self.machine, self.proposer, self, self, soon, request_s=REQUEST_S, account=self
+            self,
+            self.machine,
+            self.proposer,
+            self,
+            self,
+            soon,
+            request_s=REQUEST_S,
+            account=self,
+            window_bytes=cluster.window_bytes,
         )
 
     @property
@@ -162,7 +170,8 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, pending_bytes_max=1 << 24):
+    def __init__(self, pending_bytes_max=1 << 24, window_bytes=1 << 30):
+        self.window_bytes = window_bytes
         self.now = 0.0
         self.soon = []
         self.log = []
@@ -538,3 +547,24 @@ class TestOwnClientsOfALeader:
         a.proposed.pop(0)[1](None, NoLeaderError("the entry was overwritten by another leader's entry"))
         cluster.settle()
         assert replies(first, second) == ["CLUSTERDOWN", b":1\r\n"]
+
+
+def test_writes_beyond_the_window_wait_at_their_node():
+    cluster = Cluster(window_bytes=1000)
+    writes = [cluster.b.push(bytes(40_000)) for _ in range(3)]
+    for left in (3, 2, 1):
+        assert (len(cluster.b.outbox), cluster.b.forwarder.pending_bytes()) == (1, left * len(writes[0].raw))
+        cluster.b.send()
+        cluster.a.commit()
+        cluster.a.send()
+    assert [write.reply for write in writes] == [b":1\r\n", b":2\r\n", b":3\r\n"]
+
+
+def test_replies_beyond_the_window_come_from_the_log():
+    cluster = Cluster(window_bytes=1000)
+    write = cluster.b.write([b"SET", b"k", bytes(5000)], [b"GET", b"k"])
+    cluster.b.send()
+    cluster.a.commit()
+    assert not cluster.a.outbox
+    cluster.b.catch_up()
+    assert write.reply == b"+OK\r\n$5000\r\n%b\r\n" % bytes(5000)

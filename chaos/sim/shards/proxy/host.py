@@ -14,6 +14,7 @@ from chaos.sim.shards.proxy.receiver import Receiver
 from chaos.sim.shards.proxy.streams import LATENCY_S, RETRANSMIT_S, StreamEnd
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
+from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy import Router
 
@@ -22,6 +23,7 @@ class ProxyProcess:
     """The proxy of one node, from its start to its crash. It is the part of a ``ConnectionHost`` that a router uses."""
 
     clients_max = 1000
+    clients = ClientRegistry()
     access = SimpleNamespace(up_to_date=True)
 
     def __init__(

@@ -48,13 +48,12 @@ class Server(Host):
         self.blocked_clients.try_batch = lambda batch: self.requests.append(batch._shared)
         self.reader = reader = BatchReader.__new__(BatchReader)
         reader._node, reader._pops = self, pop_batches.PopBatcher(self)
-        reader._epoll = SimpleNamespace(poll=lambda *_: [(sockets[1].fileno(), 1)])
 
     def from_socket(self, connection, data):
         connection.finish_reply(b"")  # an idle connection may join batches
         self.reader._socket_states = {self.sockets[1].fileno(): connection.client.socket_state}
         self.sockets[0].sendall(data)
-        self.reader._read()
+        self.reader._read_sockets([(self.sockets[1].fileno(), 1)])
 
     def whole(self, connection, data):
         connection.data_received(data)

@@ -13,7 +13,7 @@ from raftkv.protocol.replies import OK
 from raftkv.server.client_state import ReplicaOptions
 from raftkv.server.connections import Relay
 from raftkv.server.process import ClientSupervisor, client_supervisor
-from tests.unit.server.connections.harness import resp
+from tests.unit.server.connections.harness import Host, resp
 
 KB = 1000
 RAM = 800 * KB
@@ -168,3 +168,41 @@ def test_the_element_of_an_evicted_client_is_put_back(node, peer, pipelined, ele
     reply = b"*2\r\n$1\r\nq\r\n$%d\r\n%b\r\n" % (element, bytes(element))
     is_delivered = node.blocked_clients.block.call_args.args[1].done((reply, reply), None)
     assert (is_delivered, peer.read(), peer.transport.closed) == (False, b"", True)
+
+
+def test_a_request_does_not_keep_the_replies_that_were_sent(node, peer):
+    peer.send("GET k")
+    (request,) = node.requests
+    node.complete(b"value")
+    assert (peer.read(), request.reply) == (b"$5\r\nvalue\r\n", b"")
+
+
+@in_loop
+def test_a_burst_of_relayed_replies_is_bounded(node):
+    peers = [node.connect() for _ in range(3)]
+    for peer, size in zip(peers, (2000 * KB, 2000 * KB, 10 * KB), strict=True):
+        peer.client.is_relayed, peer.connection.relay = True, Relay("?:0", "", Mock())
+        peer.connection.output.write(bytes(size))
+    assert closed(*peers) == [False, True, False]
+
+
+@pytest.mark.parametrize("step", [1, 2, 7, 300])
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [(f"SET k {'x' * 3 * KB} NX", b"OOM"), ("DEL" + " k" * KB, b"OOM"), (f"RAFT.ONCE {'x' * 3 * KB}", b"TRYAGAIN")],
+    ids=["long argument", "many arguments", "possible retry"],
+)
+def test_an_oversized_command_is_discarded_and_refused(tmp_path, command, code, step):
+    peer, data = Host(tmp_path, max_request_bytes=KB).connect(), resp("PING", command, "PING")
+    for at in range(0, len(data), step):
+        peer.connection.data_received(data[at : at + step])
+        assert len(peer.connection.parser._value) + 7 * len(peer.connection.parser._arguments) < KB
+    first, refusal, last = peer.read().splitlines()
+    assert first == last == b"+PONG"
+    assert refusal.startswith(b"-%b the request is above max_request_bytes (1000)" % code)
+
+
+def test_an_oversized_transaction_is_refused(tmp_path):
+    peer, command = Host(tmp_path, max_request_bytes=KB).connect(), f"SET k {'x' * 600}"
+    replies = [peer.send(line).split()[0] for line in ("MULTI", command, command, "EXEC", "MULTI", command)]
+    assert replies == [b"+OK", b"+QUEUED", b"-OOM", b"-EXECABORT", b"+OK", b"+QUEUED"]
