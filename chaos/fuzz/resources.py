@@ -283,6 +283,7 @@ def run(target: Target, names: Sequence[str], keys: int = _KEYS) -> None:
     check_equal("the data cannot be stored", [], errors[:1])
     for name in names:
         _request(target, name)
+        _check_peaks(target, name)  # a dead node would make the next line time out
         wait_until(lambda: not target.records_baseline(), "the baseline", TIMEOUT_S)
         _check_peaks(target, name)
     sizes = target.fingerprint().keys

@@ -285,6 +285,13 @@ def proto_max_bulk_len(node):
 
 
 @check
+def max_request_bytes(node):
+    client = node.connect()
+    node.set(max_request_bytes=MIB)
+    assert "above max_request_bytes" in client.do("ECHO", bytes(2 * MIB))[1]
+
+
+@check
 def client_query_buffer_limit(node):
     client = node.connect()
     node.set(proto_max_bulk_len=MIB, client_query_buffer_limit=MIB)
