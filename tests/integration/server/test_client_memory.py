@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -98,13 +99,11 @@ def test_a_client_may_send_a_whole_pipeline_before_it_reads(make_cluster):
 def test_many_writers_wait_instead_of_failing(make_cluster):
     sizes = {"maxmemory_clients": "16mb", "max_pending_bytes": "4mb", "max_batch_bytes": "64kb"}
     cluster = make_cluster(1, fsync="no", **sizes)
-
-    def write(_):
-        with redis.Redis(port=cluster.ports[0]) as client:
-            pipeline = client.pipeline(transaction=False)
-            for _ in range(20):
-                pipeline.set("k", bytes(20_000))
-            return pipeline.execute()
-
-    with ThreadPoolExecutor(200) as pool:
-        assert [*pool.map(write, range(200))] == [[True] * 20] * 200
+    with ExitStack() as stack:
+        clients = [stack.enter_context(cluster.connect(0, 30)) for _ in range(300)]
+        expected = [client.call("SET", "k", "v") for client in clients]
+        os.kill(cluster.pids[0], signal.SIGSTOP)  # so that all the writes arrive at once
+        for client in clients:
+            client.send(resp("SET", "k", bytes(30_000)))
+        os.kill(cluster.pids[0], signal.SIGCONT)
+        assert [client.read() for client in clients] == expected
