@@ -107,6 +107,7 @@ CROWDS: Final[dict[str, tuple[int, Callable[[], Request]]]] = {
     "many read pipelines": (30, lambda: _large_reads(100)),
     "many large replies": (30, lambda: [["MGET", *["{large}:read"] * 100]]),
     "many huge replies": (30, lambda: [["MGET", *["{large}:read"] * 1000]]),
+    "many logged reads": (30, lambda: [["DEL", "{large}"], *_large_reads(100)]),
     "many transaction replies": (30, lambda: [["MULTI"], ["DEL", "{large}"], *_large_reads(100), ["EXEC"]]),
 }
 """Requests that this many clients send at once."""

@@ -44,6 +44,7 @@ GENERAL_PATH_MAX: Final = 4
 """Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
 _GROWTH: Final = 8
 """Each time the fast path runs nothing, this many times more commands take the general path before the next attempt."""
+_SHORT_BYTES: Final = 64 * 1024
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
 _SCALAR_NAMES: Final = b"""
@@ -128,6 +129,8 @@ class Runner:
         self.guard: SlotGuard | None = None
         """Refuses commands for the slots of other shards. None if the cluster is not sharded."""
         self.on_reply_error: Callable[[Exception], None] | None = None
+        self.keeps_replies: Callable[[int], bool] = lambda _size: True
+        """Whether there is room for a row's replies of this size, which wait until the whole entry is applied."""
         self.failed: Argv | None = None
         """The outermost command that last raised anything but a CommandError."""
 
@@ -382,7 +385,7 @@ class Runner:
             if is_shared:
                 parsed = parse_short(raw, count)
             result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
-            results.append(result.as_row(room))
+            results.append((self._kept(result) if writes else result).as_row(room))
             misses += result.misses
         return results, misses
 
@@ -402,16 +405,21 @@ class Runner:
     ) -> int:
         """Run rows of one command each, add their results, and return the number of nil replies."""
         proto, room, misses = request.proto, request.max_reply_bytes, 0
+        short = min(room, _SHORT_BYTES)
         for argv in commands:
             reply = self.run_one(context, argv)
-            if (encoded := encode_short(reply, proto, room)) is not None:
+            if (encoded := encode_short(reply, proto, short)) is not None:
                 results.append(encoded)
                 misses += reply is None
             else:
                 result = self._encode(argv, reply, proto, room, writes=writes)
-                results.append(result.as_row(room))
+                results.append((self._kept(result) if writes else result).as_row(room))
                 misses += result.misses
         return misses
+
+    def _kept(self, result: EncodedReplies) -> EncodedReplies:
+        size = len(result.replies)
+        return result if size <= _SHORT_BYTES or self.keeps_replies(size) else result._replace(replies=b"")
 
     def _finish_row(self, context: Context, batch: Requester, results: RowResults) -> int:
         """Run the rest of the row in which the fast path stopped, and complete its entry, the last in ``results``.
@@ -421,7 +429,7 @@ class Runner:
         row, room = len(results), batch.max_reply_bytes - len(head)
         tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
         replies = head + tail.replies if tail.replies else b""
-        results.append(EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
+        results.append(self._kept(EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors)))
         return tail.misses
 
     def run_encoded(

@@ -76,6 +76,7 @@ class ClientMemory:
         """The part of the limit for memory that no eviction would free, such as writes in flight. Clients wait for it."""
         self.is_scarce = False
         """Whether the replies that one client may request at once can exceed the limit."""
+        self.applied_replies = Burst(self)
         self.relayed_replies = Burst(self)
         """The replies for proxies and other nodes, which count for their clients only once they have arrived there."""
         self.on_evicted: Callable[[str, int], None] = lambda _address, _size: None

@@ -198,6 +198,8 @@ class ReplyWriter:
             if result.errors:
                 self.node.account.record_errors(result.errors)
             if result.size <= self.max_reply_bytes:
+                if len(result.replies) < result.size:  # dropped, because the entry had too many large replies
+                    self._evict_for(result.size)
                 return result.replies
             self.disconnect_over_limit(result.size)
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next

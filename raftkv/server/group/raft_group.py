@@ -202,6 +202,7 @@ class RaftGroup(Component):
         self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
+        machine.runner.keeps_replies = process.clients.memory.applied_replies.admits
         machine.monitor = process.account.monitors
         machine.on_caught_error = process.account.count_caught_error
         self._apply_seconds = metrics.apply_seconds

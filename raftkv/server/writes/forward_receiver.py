@@ -143,7 +143,7 @@ class ForwardReceiver:
         """Leave out large replies that would pile up here. The origin of a batch also gets them from its own apply."""
         size = result.size if type(result) is EncodedReplies else payload_bytes(result)
         if SMALL_BYTES < size <= self.reply_bytes_max:
-            if self._large_bytes + size > self._room(peer):
+            if self._large_bytes + size > self._room(peer) or (type(result) is EncodedReplies and not result.replies):
                 return
             self._large_bytes += size
         self._respond(peer, number, proto, kind, result, error)

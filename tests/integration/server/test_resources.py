@@ -121,7 +121,7 @@ def test_the_oracles_detect_an_injected_bug(make_target, bug):
 
 def test_large_writes_and_many_clients_stay_within_the_memory(make_target):
     target = make_target(maxmemory_policy="noeviction")
-    resources.run(target, ["huge argument", "many write pipelines", "many large replies"], keys=0)
+    resources.run(target, ["huge argument", "many write pipelines", "many large replies", "many logged reads"], keys=0)
     assert target.refusals == 1
 
 
