@@ -254,6 +254,8 @@ def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[WatchedKey
     """Decode the watches of a transaction, and return them with the offset of its commands."""
     (count,) = _COUNT.unpack_from(body, at)
     at += _COUNT.size
+    if not count:
+        return (), at
     watches: list[WatchedKey] = []
     for _ in range(count):
         database, index, length = _WATCH.unpack_from(body, at)

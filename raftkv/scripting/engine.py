@@ -311,6 +311,8 @@ class Engine:
             kind = type(result)
             if kind is list or kind is bytes or (kind is int and result < 1 << 62):
                 return result
+            if kind is tuple and result[0] == OK:  # this case only saves calls
+                return OK_REPLY
             if result == _RESTART:
                 result = self._restart(program, args, count)
             return self._reply(program, result)

@@ -12,7 +12,14 @@ from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
-from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
+from raftkv.commands.scripts.runtime import (
+    UNCHECKED_CODE_BYTES_MAX,
+    Script,
+    digest_of,
+    get_runtime,
+    keys_of_script,
+    number_of_keys,
+)
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, RefusedError
 from raftkv.protocol.replies import OK, Reply
@@ -75,10 +82,10 @@ def _is_read_only(script: Script, *, read_only: bool) -> bool:
 )
 @versioned
 def eval_(ctx: Context, argv: Argv) -> Reply:
-    count = number_of_keys(argv)
+    count = 1 if argv[2] == b"1" and len(argv) > 3 else number_of_keys(argv)
     library = ctx.keyspace.library
-    runtime = get_runtime(library, ctx.version)
-    script = runtime.script(ctx, argv[1])
+    runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
+    script = runtime.scripts[argv[1]] if len(argv[1]) <= UNCHECKED_CODE_BYTES_MAX else runtime.script(ctx, argv[1])
     if script.program.digest not in library.scripts:
         library.cache_transient(script.program.digest, argv[1])
     reads = script.flags is not None and b"no-writes" in script.flags

@@ -34,7 +34,7 @@ from raftkv.work import WorkBudget
 PROGRAMS_MAX: Final = 1000
 COMPILER_FACTOR: Final = 16
 """The memory that compiling takes, for each byte of source code."""
-_UNCHECKED_CODE_BYTES_MAX: Final = 64 * 1024
+UNCHECKED_CODE_BYTES_MAX: Final = 64 * 1024
 _DECLARED_ARGS_MAX: Final = 32
 _SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
 _LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
@@ -117,7 +117,7 @@ class ScriptRuntime:
 
     def script(self, ctx: Context, text: bytes) -> Script:
         """Return the compiled form of a client's text. Raises CommandError."""
-        if len(text) > _UNCHECKED_CODE_BYTES_MAX:  # whether it is cached differs between replicas
+        if len(text) > UNCHECKED_CODE_BYTES_MAX:  # whether it is cached differs between replicas
             ctx.require_memory(COMPILER_FACTOR * len(text))
         return self.scripts[text]
 
@@ -152,6 +152,8 @@ class ScriptRuntime:
             if self._refusals is None and not isinstance(reply, CommandError):
                 if savepoint is not None:
                     savepoint.commit()
+                if not is_sharded:
+                    return reply
             else:
                 reply = self._end_after_error(reply, savepoint, reads=reads)
             if is_sharded and (slot := self._slot.refused) is not None:
@@ -198,7 +200,9 @@ class ScriptRuntime:
             return None
         if ctx.meter is not None and ctx.keyspace.loads.total_bytes:  # the tier must learn of each write
             return None
-        if (ctx.monitor is not None and ctx.monitor.clients) or (has_search_indexes(db) and not self._read_only):
+        if ctx.monitor is not None and ctx.monitor.clients:
+            return None
+        if db.collections is not None and has_search_indexes(db) and not self._read_only:
             return None
         if (limits := ctx.keyspace.job_limits) is not None and limits.command_bytes_max and not ctx.keyspace.local:
             return None
