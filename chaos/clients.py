@@ -21,7 +21,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from raftkv.admin import tls
-from raftkv.client import RaftKV, WatchError
+from raftkv.client import RaftKV, ResponseError, WatchError
 from raftkv.errors import RaftKVError
 
 REDIS_TIMEOUT_S: Final = 3.0
@@ -304,7 +304,8 @@ def _classified_errors() -> Iterator[None]:
 
 
 def _classify(error: RaftKVError) -> Exception:
-    if not error.definite:
+    # A failed script may have written, but its error is still unexpected.
+    if not error.definite and (error.code == "UNKNOWN" or not isinstance(error, ResponseError)):
         return IndeterminateError(repr(error))
     return RefusedError(repr(error)) if error.code in {*_DEFINITE_CODES, "CONNECTION"} else error
 

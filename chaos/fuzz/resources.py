@@ -66,6 +66,10 @@ for i = 1, 400 do
 end"""
 """No value is loaded from the tier, and no two copies can share their memory."""
 _TAKE_AND_READ: Final = "redis.call('GETDEL', KEYS[1]) return redis.call('BITOP', 'OR', 'bits', unpack(ARGV))"
+_TAKE: Final = "redis.call('DEL', KEYS[1]) "
+_PUBLISH: Final = "local v = ('x'):rep(2 ^ 20) for i = 1, 400 do redis.call('PUBLISH', 'c', v) end"
+_PUSH_AND_POP: Final = """local v = ('x'):rep(2 ^ 20)
+for i = 1, 400 do redis.call('RPUSH', KEYS[1], v) redis.call('RPOP', KEYS[1]) end"""
 _APPEND_TO_KEYS: Final = "for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end"
 
 
@@ -160,6 +164,10 @@ FEATURE_REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "wide script": lambda: [["EVAL", "return redis.call('BITOP', 'OR', 'bits', unpack(ARGV))", "0", *_each("s:{}")]],
     "wide sort": lambda: _lines("SORT ids GET s:* STORE sorted"),
     "wide transaction": lambda: _lines("MULTI", "DEL absent", *_each("GET s:{}"), "EXEC"),
+    "script fills its heap": lambda: [["EVAL", _TAKE + "local t = {} for i = 1, 1e7 do t[i] = {i} end", "1", "s:1"]],
+    "script publishes": lambda: [["EVAL", _TAKE + _PUBLISH, "1", "s:2"]],
+    "script pushes and pops": lambda: [["EVAL", _PUSH_AND_POP, "1", "ids"]],
+    "long list": lambda: [*[["RPUSH", "long", *["ab"] * 10_000]] * 150, *_lines("SORT long ALPHA", "SAVE", "DEL long")],
     "snapshot": lambda: _lines("SAVE"),
 }
 REQUESTS: Final = FEATURE_REQUESTS | BUFFER_REQUESTS

@@ -106,4 +106,5 @@ class EagerTier:
 
     def keys_read(self) -> set[bytes]:
         """Return the keys whose values have been read from the store since the last :meth:`spill`."""
-        return {self._keys[record] for record in self.engine.ids_read - self._expected}
+        # A newer record holds a value that the same request has already read, and returned to the store.
+        return {self._keys[record] for record in (self.engine.ids_read & self._keys.keys()) - self._expected}

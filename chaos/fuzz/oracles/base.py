@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from chaos.fuzz.cases import Step
 from chaos.fuzz.contents import Contents
 from raftkv.commands.registry import Argv
@@ -45,7 +47,11 @@ class Applied(NamedTuple):
 
     def read(self, database: int, *argv: bytes) -> Any:
         """Return the reply to a read, as a RESP3 client decodes it. Errors are returned, not raised."""
+        keyspace = self.machine.keyspace
+        limits = keyspace.job_limits
+        keyspace.job_limits = limits and replace(limits, request_bytes_max=0)  # a case may set a budget of one byte
         replies = self.machine.read(database, [[*argv]], self.machine.stamp_ms, Random(0))  # noqa: S311 -- seeded on purpose
+        keyspace.job_limits = limits
         return ReplyParser().feed(encode_many(replies, 3))[0]
 
 

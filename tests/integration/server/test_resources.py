@@ -33,7 +33,7 @@ BUGS = {
     memory_bugs.keep_what_scripts_write: ["script copies a hot value"],
 }
 """The requests that expose each bug."""
-REFUSED_MIDWAY = ["script takes, then is wide", "script pins all"]
+REFUSED_MIDWAY = ["script takes, then is wide", "script pins all", "script fills its heap", "script pushes and pops"]
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a control group")
 
 
