@@ -70,7 +70,7 @@ class RequestMemory:
         if self.held - self.room + size > self.limit:
             raise LimitError(
                 f"this request needs more than {self.limit} bytes, the most that the node's RAM can hold, so nothing "
-                "was changed. Use less data at once, or give the nodes more RAM",
+                "was changed. Use fewer keys or less data at once, or give the nodes more RAM",
                 code="OOM",
             )
 

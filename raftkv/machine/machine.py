@@ -22,6 +22,7 @@ import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish
+from raftkv.commands.request_memory import new_budget
 from raftkv.errors import (
     HOUSEKEEPING,
     ApplyFailedError,
@@ -70,7 +71,7 @@ from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.results import PerRequestResults, Requester, are_logged_as
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
-from raftkv.machine.sessions import NOT_STORED, REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
+from raftkv.machine.sessions import DROPPED_REPLY, NOT_STORED, REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.remainder import Remainder
@@ -544,13 +545,14 @@ class StateMachine:
             return error
         if known is not None:
             return known
+        room, total_max = self._session_room(context)
         if group.kind == ORDER:
             reply = self._apply_order(context, commands)
         elif group.kind != TXN:
-            reply = self.runner.run_one(context, commands[0], SESSION_REPLY_BYTES_MAX)
+            reply = self.runner.run_one(context, commands[0], room)
         elif not commands or commands[-1][0] != RESULT or context.version not in EXTENSIONS:
-            reply = run_transaction(self, context, group, commands, SESSION_REPLY_BYTES_MAX)
-        elif (reply := run_transaction(self, context, group, commands[:-1], SESSION_REPLY_BYTES_MAX)) is NIL_ARRAY:
+            reply = run_transaction(self, context, group, commands, room)
+        elif (reply := run_transaction(self, context, group, commands[:-1], room)) is NIL_ARRAY:
             return encode(reply, 2), encode(reply, 3)  # not stored: the node computes the transaction again
         elif not isinstance(reply, CommandError):
             reply += commands[-1][1:]
@@ -563,9 +565,16 @@ class StateMachine:
                 "read large values without a session"
             )
         resp2 = encode(reply, 2)
-        encoded = resp2, resp2 if type(reply) in _SAME_IN_RESP3 else encode(reply, 3)
-        self.sessions.store_reply(run, encoded)
+        encoded = resp2, resp2 if type(reply) in _SAME_IN_RESP3 or (resp3 := encode(reply, 3)) == resp2 else resp3
+        self.sessions.store_reply(run, encoded, total_max)
         return encoded
+
+    def _session_room(self, context: Context) -> tuple[int, int]:
+        """Return the size of the next reply that a session can keep, and that of all large ones, or 0 for no limit."""
+        if self.keyspace.job_limits is None or (memory := new_budget(context)) is None:
+            return SESSION_REPLY_BYTES_MAX, 0
+        total_max = memory.spare // 2
+        return self.sessions.room(SESSION_REPLY_BYTES_MAX, total_max, self.stamp_ms), total_max
 
     def _lock_refusal(self, group: Group, commands: list[Argv], refusal: SlotError) -> bytes | None:
         """Return the reply to a session request that only a lock has refused. It is not stored, so that the client's node
@@ -584,17 +593,22 @@ class StateMachine:
             return error
         proto = group.numbers[0]
         earlier = b"" if known is None else known[proto - 2]
+        if earlier == DROPPED_REPLY:
+            return (earlier * group.commands,) * 2
         rest = Remainder(group, earlier)
         if known is not None and not (earlier and rest.count):
             return known
+        kept_max, total_max = self._session_room(context)
+        sent_max = min(PIPELINE_REPLY_BYTES_MAX, 2 * total_max or PIPELINE_REPLY_BYTES_MAX)
         # Beyond the room, sizes are estimates. The margin keeps those from deciding what a replica stores.
-        room = PIPELINE_REPLY_BYTES_MAX if is_awaited else 2 * SESSION_REPLY_BYTES_MAX
+        room = max(sent_max if is_awaited else 0, 2 * kept_max)
         replies, size, _, _ = self.runner.run_encoded(context, rest.data, rest.count, proto, room)
-        fits = size + len(earlier) <= SESSION_REPLY_BYTES_MAX
+        fits = size + len(earlier) <= kept_max
         replies = rest.merged(replies, self.keyspace.locked_slots if fits else ()) if replies else b""
         kept = replies if fits else _PIPELINE_TOO_LARGE * group.commands
-        self.sessions.store_reply(run, (kept, b"") if proto == 2 else (b"", kept))
-        return (replies or kept,) * 2
+        self.sessions.store_reply(run, (kept, b"") if proto == 2 else (b"", kept), total_max)
+        is_sent = replies and (fits or (is_awaited and self.runner.keeps_replies(len(replies))))
+        return (replies if is_sent else kept,) * 2
 
     def sharding_veto(self) -> str | None:
         """Return why this group cannot become a shard, with the remedy, or None if it can."""

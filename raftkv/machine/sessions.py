@@ -21,6 +21,11 @@ SESSIONS_MAX: Final = 65_536
 """The maximum number of sessions. Opening another evicts the least recently used."""
 REPLIES_MAX: Final = 1024
 """The maximum number of unacknowledged replies per session. Further requests are refused."""
+SMALL_REPLY_BYTES: Final = 128 * 1024
+"""Only longer replies count towards :meth:`Sessions.room`. The fast path, which counts nothing, stores none of those."""
+IDLE_MS: Final = 60_000
+"""A client acknowledges a reply only with its next request. After this time, a large one gives way to newer ones."""
+DROPPED_REPLY: Final = b"-UNKNOWN the request has run, but its large reply was dropped for lack of memory\r\n"
 COLLECT_PER_ENTRY: Final = 16
 """The maximum number of expired sessions that one entry removes."""
 RESULT: Final = b"RAFT.RESULT"
@@ -62,6 +67,8 @@ class Sessions:
 
     def __init__(self) -> None:
         self.by_id: dict[bytes, Session] = {}
+        self._large: dict[tuple[bytes, int], int] = {}
+        """The sizes of the large replies, by session and sequence. Some may have been discarded since."""
 
     def open(self, index: int, ordinal: int, ttl_ms: int, now_ms: int, shard: int = 0) -> bytes:
         """Open a session and return its ID as 32 hex digits. The ID is unique because it contains the log position.
@@ -112,9 +119,33 @@ class Sessions:
         session = self.by_id.get(run.session)
         return session is not None and run.sequence in session.replies
 
-    def store_reply(self, run: SessionRequest, reply: tuple[bytes, bytes]) -> None:
-        """Store the reply to a request."""
-        self.by_id[run.session].replies[run.sequence] = reply
+    def store_reply(self, run: SessionRequest, reply: tuple[bytes, bytes], total_max: int = 0) -> None:
+        """Store the reply to a request. Beyond a ``total_max`` of large replies, drop those of idle sessions."""
+        session = self.by_id[run.session]
+        session.replies[run.sequence] = reply
+        if _size(reply) > SMALL_REPLY_BYTES:
+            self._count_large([*self._large, (run.session, run.sequence)])
+            if 0 < total_max < sum(self._large.values()):
+                for identity, sequence in self._idle(session.used_ms):
+                    self.by_id[identity].replies[sequence] = DROPPED_REPLY, DROPPED_REPLY
+
+    def room(self, wanted: int, total_max: int, now_ms: int) -> int:
+        """Return the size, up to ``wanted``, that the next reply may have if all large ones may take ``total_max``."""
+        if (free := total_max - sum(self._large.values())) < wanted and self._large:
+            self._count_large([*self._large])
+            free = total_max - sum(self._large.values()) + sum(map(self._large.__getitem__, self._idle(now_ms)))
+        return min(wanted, max(free, SMALL_REPLY_BYTES))
+
+    def _idle(self, now_ms: int) -> list[tuple[bytes, int]]:
+        return [request for request in self._large if self.by_id[request[0]].used_ms + IDLE_MS <= now_ms]
+
+    def _count_large(self, requests: Iterable[tuple[bytes, int]]) -> None:
+        self._large = {
+            (identity, sequence): size
+            for identity, sequence in requests
+            if (session := self.by_id.get(identity)) is not None
+            and (size := _size(session.replies.get(sequence, (b"", b"")))) > SMALL_REPLY_BYTES
+        }
 
     def store_late_reply(self, run: SessionRequest, reply: tuple[bytes, bytes], now_ms: int) -> None:
         """Store the delayed reply to a blocking request, unless the session has expired meanwhile."""
@@ -122,7 +153,7 @@ class Sessions:
         if session is not None:
             self.by_id[run.session] = session
             session.used_ms = now_ms
-            session.replies[run.sequence] = reply
+            self.store_reply(run, reply)
 
     def discard_reply(self, run: SessionRequest) -> None:
         """Discard the stored reply to a request that was undone, so that a retry runs it again."""
@@ -165,6 +196,11 @@ class Sessions:
         for identity, ttl_ms, used_ms, acknowledged, replies in packed:
             kept = {sequence: (resp2, resp3) for sequence, resp2, resp3 in replies}
             self.by_id[identity] = Session(ttl_ms, used_ms, acknowledged, kept)
+        self._count_large((identity, sequence) for identity, one in self.by_id.items() for sequence in one.replies)
+
+
+def _size(reply: tuple[bytes, bytes]) -> int:
+    return len(reply[0] or reply[1])
 
 
 class SessionControl:

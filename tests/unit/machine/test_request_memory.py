@@ -9,11 +9,14 @@ import pytest
 from chaos.fuzz.calls import Generator
 from raftkv.commands.registry import TABLE, Context
 from raftkv.errors import CommandError, RefusedError
-from raftkv.machine.batch import TXN
+from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
 from raftkv.machine.memory import ceiling_group, jobs_group
+from raftkv.machine.sessions import IDLE_MS
 from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
+from raftkv.protocol.encoder import encode_commands
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import V10
+from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node, library
 from tests.unit.machine.test_command_memory import peak_of
@@ -147,6 +150,24 @@ def test_the_replies_of_a_transaction_count(commands):
     node = limited("SETRANGE k 10000 x", ["RPUSH", "list", *range(200)])
     assert "because of: OOM this request" in error_of(node.apply("INCR n", *commands * 20, kind=TXN))
     assert node.apply("INCR n", *commands * 5, kind=TXN)[0] == 1
+
+
+def test_the_large_replies_of_all_sessions_share_a_limit():
+    node = with_spare(1)
+    node.apply(*(["RPUSH", "jobs", "x" * 200 * KIB] for _ in range(4)))
+    sessions = [bytes.fromhex(node.apply_group(Group(OPEN, 0, 0, b"", numbers=(600_000,))).decode()) for _ in range(3)]
+
+    def run(number, sequence, command):
+        request = SessionRequest(sessions[number], sequence, sequence - 1)
+        return node.apply_group(Group(PLAIN, 0, 1, encode_commands([to_argv(command)]), run=request))[0][:4]
+
+    assert [run(number, 1, "LPOP jobs") for number in range(3)] == [b"$204", b"$204", b"-ERR"]
+    node.restart()
+    assert (run(2, 2, "LPOP jobs"), run(0, 1, "LPOP jobs")) == (b"-ERR", b"$204")
+    assert run(0, 2, "LLEN jobs") == b":2\r\n"  # acknowledges a reply, on the fast path
+    assert run(2, 3, "LPOP jobs") == b"$204"
+    node.now_ms += IDLE_MS
+    assert (run(2, 3, "LPOP jobs"), run(0, 3, "LPOP jobs"), run(1, 1, "LPOP jobs")) == (b"$204", b"$204", b"-UNK")
 
 
 # ------------------------------------------------------------------ Lua
