@@ -90,6 +90,8 @@ _FULL: Final = "NOSPACE"
 
 The server returns this error before it checks the session for a duplicate.
 """
+_TOO_LARGE: Final = "above max_request_bytes"
+"""Part of a TRYAGAIN that is worth a retry only to learn the outcome of an earlier attempt."""
 _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
 _NO_ADDRESSES: Final[frozenset[str]] = frozenset()
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
@@ -460,7 +462,7 @@ class Policy:
         ``is_queueing`` means that a command inside MULTI got the error, so that the session was not consulted.
         """
         code = reply.code
-        if code in _REFUSED:
+        if code in _REFUSED and (request.in_doubt or _TOO_LARGE not in reply.message):
             budget.last_error = reply
             self._redirected(shard, request, reply, address)
             # A coordinator's TRYAGAIN may come from any shard, and so says nothing about the session.

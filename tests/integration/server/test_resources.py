@@ -14,7 +14,7 @@ from chaos.fuzz.checks import CheckError
 from chaos.fuzz.resources_target import Target
 from chaos.patches import Patch
 from chaos.shards import ShardedCluster
-from raftkv.client import RaftKV
+from raftkv.client import RaftKV, ResponseError
 from raftkv.errors import RaftKVError
 from tests.forks import NEW_INTERPRETER
 from tests.injected import memory_bugs
@@ -169,7 +169,7 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
         pipeline = db.pipeline(transaction=False).incr("n").bitop("OR", "out", *keys).incr("n")
         first, refused, second = pipeline.execute(raise_on_error=False)
         assert (first, type(refused), second) == (1, redis.OutOfMemoryError, 2)
-        with pytest.raises(redis.OutOfMemoryError, match="fewer keys"):
+        with pytest.raises(redis.exceptions.ExecAbortError, match="OOM .* fewer keys"):
             db.pipeline().incr("n").bitop("OR", "out", *keys).execute()
         with pytest.raises(RaftKVError, match="fewer keys"):
             session.bitop("OR", "out", *keys)
@@ -178,6 +178,8 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
                 connection.request(*command)
             with pytest.raises(RaftKVError, match="fewer keys"):
                 connection.request("RAFT.ONCE", "name", "")
+        with pytest.raises(ResponseError, match="max_request_bytes"):  # at once, and not after its deadline
+            session.set("out", bytes(8 * resources.MIB))
         assert (session.incr("n"), db.exists("out")) == (3, 0)
         assert db.eval("for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end return 1", 600, *keys) == 1
 
