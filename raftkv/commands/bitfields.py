@@ -101,11 +101,6 @@ def _run(value: bytes, steps: list[_Operation]) -> tuple[list[Reply], list[tuple
     return replies, parts, size
 
 
-def _written_length(argv: Argv) -> int:
-    ends = (offset + kind.width for name, kind, offset, _, _ in _parse_operations(argv) if name != b"GET")
-    return max(ends, default=0) + 7 >> 3
-
-
 def _bitfield_key_flags(argv: Argv) -> str:
     return "RO access" if {b"SET", b"INCRBY"}.isdisjoint(map(bytes.upper, argv[2:])) else "RW access update"
 
@@ -127,7 +122,6 @@ def _bitfield_key_flags(argv: Argv) -> str:
     events=emits(b"setbit"),
     script_cost=costs.string_write,
     growth=Growth.AMPLIFYING,
-    pads_to=_written_length,
 )
 def bitfield(ctx: Context, argv: Argv) -> Reply:
     steps = _parse_operations(argv)

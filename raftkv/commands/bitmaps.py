@@ -55,7 +55,6 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
     summary="Set or clear a bit, growing the string if needed. Returns the previous bit.",
     script_cost=costs.string_write,
     growth=Growth.AMPLIFYING,
-    pads_to=lambda argv: parse_offset(argv[2]) // 8 + 1,
 )
 def setbit(ctx: Context, argv: Argv) -> Reply:
     db, key, offset = ctx.db, argv[1], parse_offset(argv[2])

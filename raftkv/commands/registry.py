@@ -400,8 +400,6 @@ class Command:
     """What a script is charged for the command, or None for the default (:mod:`raftkv.commands.costs`)."""
     growth: Growth | None = None
     """How much memory the command can add, for enforcing ``maxmemory``. None means about the size of its arguments."""
-    pads_to: Callable[[Argv], int] | None = None
-    """Returns the length to which a call extends the string at its first key. Raises CommandError."""
 
     increments: Condition = never
     """Whether a call adds to a number at its first key. An eventual database sums concurrent increments."""
@@ -507,7 +505,6 @@ class _Details(TypedDict, total=False):
     events: EventRule | None
     script_cost: Cost | None
     growth: Growth | None
-    pads_to: Callable[[Argv], int] | None
     increments: Condition
     if_absent: Condition
     cross_database: Condition

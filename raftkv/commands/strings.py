@@ -526,7 +526,6 @@ def getrange(ctx: Context, argv: Argv) -> Reply:
     key_flags="RW update",
     script_cost=costs.string_write,
     growth=Growth.AMPLIFYING,
-    pads_to=lambda argv: parse_int(argv[2], low=0, high=STRING_BYTES_MAX) + len(argv[3]) if argv[3] else 0,
 )
 def setrange(ctx: Context, argv: Argv) -> Reply:
     key, patch = argv[1], argv[3]

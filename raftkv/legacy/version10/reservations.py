@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from raftkv.commands.args import parse_int
+from raftkv.commands.args import STRING_BYTES_MAX, parse_int
+from raftkv.commands.bitfields import _parse_operations
+from raftkv.commands.bitmaps import parse_offset
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
@@ -20,6 +23,18 @@ from raftkv.store.sizes import charged_length, is_container
 
 ELEMENT_BYTES: Final = 100
 """The assumed size of a copied element. Measuring a source could take much longer than the command."""
+
+
+def _written_length(argv: Argv) -> int:
+    ends = (offset + kind.width for name, kind, offset, _, _ in _parse_operations(argv) if name != b"GET")
+    return max(ends, default=0) + 7 >> 3
+
+
+_PADDED_LENGTHS: Final[dict[str, Callable[[Argv], int]]] = {
+    "SETRANGE": lambda argv: parse_int(argv[2], low=0, high=STRING_BYTES_MAX) + len(argv[3]) if argv[3] else 0,
+    "SETBIT": lambda argv: parse_offset(argv[2]) // 8 + 1,
+    "BITFIELD": _written_length,
+}
 
 
 @replaces(transactions._unmeasured_bytes)
@@ -39,8 +54,8 @@ def _added_bytes(database: Database, command: Command, argv: Argv) -> int:
     if not takes_space(command) and command.growth is not Growth.SCRIPT:
         return 0
     added = sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
-    if command.pads_to is not None:
-        added += max(command.pads_to(argv) - charged_length(database.stored(argv[1])), 0)
+    if command.full_name in _PADDED_LENGTHS:
+        added += max(_PADDED_LENGTHS[command.full_name](argv) - charged_length(database.stored(argv[1])), 0)
     elif command.growth is Growth.AMPLIFYING and len(keys := command.keys_of(argv)) > 1:  # it may copy any of them
         values = map(database.stored, keys)
         added += sum(charged_length(value) * (ELEMENT_BYTES if is_container(value) else 1) for value in values)
