@@ -85,7 +85,7 @@ _FILES: Final = (
 )
 _EXTENSIONS: Final = {
     "version6": ("core", "json", "msgpack", "redis", "run"),
-    "version11": ("core", "standard", "redis", "run"),
+    "version11": ("core", "base", "standard", "redis", "run"),
 }
 """The files that each folder extends."""
 _SMALL_SPARE_BYTES: Final = 128 * 1024 * 1024

@@ -6,10 +6,11 @@
 
 local collect_garbage = collect
 
--- The heap can double before the next collection, and so can a table that is resized.
+-- The heap can double before the next collection, and so can a table that is resized. The size of a table with
+-- object keys depends on addresses, so a script that has one is held only to PRIVATE_KIB.
 function collect(more, garbage)
   collect_garbage(more, garbage)
-  if not host.hold_heap(2 * (live + more) + (garbage > 0 and more or 0)) then halt("memory") end
+  if exact and not host.hold_heap(2 * (live + more) + (garbage > 0 and more or 0)) then halt("memory") end
 end
 
 -- Call before the host copies `bytes`. That can far exceed the heap, in which equal strings are stored once.
