@@ -56,7 +56,7 @@ class Burst:
         memory = self._memory
         if size <= BURST_BYTES_MIN or memory.limit == math.inf:
             return True
-        if self._bytes > memory.window and self._bytes + size > memory.limit:
+        if self._bytes > memory.window and self._bytes + size > memory.limit and not memory.has_spare_ram():
             return False
         if not self._bytes:
             asyncio.get_running_loop().call_soon(self._end)
@@ -80,7 +80,7 @@ class ClientMemory:
         self.relayed_replies = Burst(self)
         """The replies for proxies and other nodes, which count for their clients only once they have arrived there."""
         self.on_evicted: Callable[[str, int], None] = lambda _address, _size: None
-        self._spares_largest: Callable[[], bool] = lambda: False
+        self.has_spare_ram: Callable[[], bool] = lambda: False
         self._sizes: dict[BufferHolder, int] = {}
         """The last known size of each holder, which may have shrunk since."""
         self._room = math.inf
@@ -88,9 +88,9 @@ class ClientMemory:
         self._room_until_freed = math.inf
         """How much they may grow while the buffers of evicted clients still exist."""
 
-    def set_limit(self, limit: float, spares_largest: Callable[[], bool]) -> None:
-        """Apply a limit at once. Whenever ``spares_largest`` returns True, the largest client does not count towards it."""
-        self.limit, self._spares_largest = limit, spares_largest
+    def set_limit(self, limit: float, has_spare_ram: Callable[[], bool]) -> None:
+        """Apply a limit at once. Whenever ``has_spare_ram`` returns True, the largest client does not count towards it."""
+        self.limit, self.has_spare_ram = limit, has_spare_ram
         self.window = max(limit / WINDOW_SHARE, WINDOW_BYTES_MIN)
         self._enforce(None)
 
@@ -125,7 +125,7 @@ class ClientMemory:
             # Among equals, the one that is about to grow goes first, which saves that allocation.
             for holder in sorted(sizes, key=lambda item: (sizes[item], item is growing), reverse=True):
                 size = sizes[holder]
-                if total <= self.limit or (total - size <= self.limit and self._spares_largest()):
+                if total <= self.limit or (total - size <= self.limit and self.has_spare_ram()):
                     break
                 total -= size
                 self._evict(holder, size)
