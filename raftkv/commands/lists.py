@@ -25,6 +25,7 @@ from raftkv.fast import ListValue
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 
 NEGATIVE_COUNT: Final = "value is out of range, must be positive"
+_SINGLE_DELETIONS_MAX: Final = 64
 RANK_IS_ZERO: Final = (
     "RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
     "or use negative to start from the end of the list"
@@ -418,8 +419,7 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
-    if len(offsets) > 1:
-        ctx.take_elements(length)
+    ctx.take_elements(length if len(offsets) > _SINGLE_DELETIONS_MAX else len(offsets))
     _delete_at(items, offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
     ctx.db.touch_or_drop(argv[1], items)
     return len(offsets)
@@ -432,6 +432,10 @@ def _delete_at(items: ListValue, offsets: list[int]) -> None:
         return
     if hasattr(items, "delete_at"):  # a list of an eventual database, whose other elements must keep their identity
         items.delete_at(offsets)
+        return
+    if len(offsets) <= _SINGLE_DELETIONS_MAX:
+        for offset in reversed(offsets):
+            del items[offset]
         return
     # Deleting one at a time would shift the tail on every deletion. Rebuilding takes a single pass.
     old, start = list(items), 0

@@ -47,6 +47,8 @@ _GROWTH: Final = 8
 _SHORT_BYTES: Final = 64 * 1024
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
+_TRIMS: Final = frozenset(b"LTRIM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE".split())
+"""These have short replies, and an undo log would need memory for each element that they free."""
 _SCALAR_NAMES: Final = b"""
     GET SET SETNX SETEX PSETEX GETDEL GETEX MSET APPEND STRLEN INCR DECR INCRBY DECRBY EXISTS DEL UNLINK TYPE EXPIRE
     PEXPIRE TTL PTTL PERSIST HSET HMSET HGET HLEN HEXISTS HINCRBY HDEL LPUSH RPUSH LPOP RPOP LLEN SADD SREM SISMEMBER
@@ -90,7 +92,7 @@ def _check_known(argv: Argv, version: int) -> None:
 def reply_too_large(limit: int) -> LimitError:
     """Return the error for a request that was rolled back, because every replica would have to keep its reply."""
     return LimitError(
-        f"the reply would exceed {limit} bytes, the most that can be kept for a retry, so nothing was changed. Request "
+        f"the reply would exceed {limit} bytes, the most that can now be kept for a retry, so nothing was changed. Request "
         "less data at once, or use no session or idempotency key and stay on one shard"
     )
 
@@ -187,7 +189,7 @@ class Runner:
         growth = self.growth
         if reply_bytes_max:
             growth.admit(context, (argv,))
-            savepoint = atomicity.begin(context)
+            savepoint = None if argv[0].upper() in _TRIMS else atomicity.begin(context)
             reply = self._call(context, argv)
             if atomicity.end(savepoint, is_refused=type(reply) not in SMALL and exceeds((reply,), reply_bytes_max)):
                 reply = reply_too_large(reply_bytes_max)

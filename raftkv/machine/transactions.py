@@ -31,11 +31,11 @@ ALL_OR_NOTHING: Final = b"RAFT.ALLORNOTHING"
 """Follows the writes of a transaction whose AFTER hooks wait for its last write, such as a plugin call. It has no
 reply, and clients cannot send it.
 """
-PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {b"XADD", b"xadd", b"APPEND", b"append"}
+PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {*b"XADD APPEND LPOP RPOP xadd append lpop rpop".split()}
 """Common commands that meet no limit of raftkv's own. A test calls each to check this. With APPEND, each
-GET of a transaction could return another copy of a long string.
+GET of a transaction could return another copy of a long string, and a pop with a count needs memory.
 """
-_RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET LPOP RPOP".split())
+_RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET".split())
 _ENCODED_AGAIN_BYTES_MAX: Final = 64 * 1024
 """Up to this size of a transaction, common commands take the fast path even after others, and are copied for that."""
 _NAME: Final = itemgetter(0)

@@ -65,6 +65,7 @@ _OWN_FIELDS: Final = 1 << 31
 _ROW_OF_ONE: Final = _ROW.pack(ID_MIN, 1)
 _KEY: Final = itemgetter(0)
 _BLOCKS: Final = Struct("<I")
+_SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
 """The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
@@ -700,8 +701,9 @@ class Stream:
 
     def estimate_between(self, low: Id, high: Id) -> tuple[int, int]:
         """Return about how many entries a stream that is not empty has in a range, and how many fields each has."""
-        first, last = self._block_index(low), self._block_index(high)
-        return len(self) * (last + 1 - first) // len(self.blocks), len(self.blocks[first].readable().fields)
+        numbers = range(self._block_index(low), self._block_index(high) + 1)
+        widths = [len(self.blocks[number].fields) for number in numbers[:: len(numbers) // _SAMPLED_BLOCKS + 1]]
+        return len(self) * len(numbers) // len(self.blocks), sum(widths) // max(len(widths), 1)
 
     def between(self, low: Id, high: Id, count: int | None = None, *, reverse: bool = False) -> list[Entry]:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is

@@ -198,6 +198,7 @@ def hget(ctx: Context, argv: Argv) -> Reply:
 )
 def hmget(ctx: Context, argv: Argv) -> Reply:
     fields = fields_at(ctx, argv[1])
+    ctx.require_elements(len(argv), PAIR_BYTES)
     return [fields.get(field) for field in argv[2:]]
 
 

@@ -8,6 +8,7 @@ https://redis.io/docs/latest/commands/?group=stream
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -378,6 +379,10 @@ def xclaim(ctx: Context, argv: Argv) -> Reply:
     idle_ms = parse_int(argv[4], "Invalid min-idle-time argument for XCLAIM")
     ids = _parse_ids(argv[5:])
     options = _parse_claim(argv[5 + len(ids) :], ctx.now_ms)
+    if len(ids) > 1 and not options.ids_only:  # each mention of an ID gets its own copy of the entry
+        repeated = [(stream.get(entry_id) or [], times) for entry_id, times in Counter(ids).items() if times > 1]
+        ctx.require_memory(sum([times * (ELEMENT_BYTES + len(part)) for fields, times in repeated for part in fields]))
+        ctx.require_elements(len(ids), 2 * PAIR_BYTES)
     group.last_id = max(group.last_id, options.last_id)
     _begin_claim(ctx, group, argv[3])
     ctx.db.touch(argv[1])

@@ -100,6 +100,9 @@ def compressed_zeros(repeats):
         ["JSON.SET", "k", "$", str([{}] * 6000)],
         ["JSON.SET", "j", "$[*]", str([{}] * 60)],
         ["JSON.GET", "j", "INDENT", " " * 6000, "$"],
+        ["XCLAIM", "x", "g", "c", 0, *["2-0"] * 100, "FORCE"],
+        ["XRANGE", "x", "-", "+"],
+        ["HMGET", 0, *["f"] * 20_000],
         ["JSON.MGET", *["long"] * 100, "$"],
         ["FT.AGGREGATE", "i", "*", "APPLY", f"upper('{'x' * 6000}')", "AS", "text"],
     ],
@@ -107,6 +110,9 @@ def compressed_zeros(repeats):
 )
 def test_short_arguments_cannot_expand_beyond_the_budget(call):
     node = Node(["JSON.SET", "j", "$", str([0] * 100)], ["JSON.SET", "long", "$", f'"{"x" * 6000}"'])
+    node.apply(
+        "XADD x 1 f v", *(["XADD", "x", 2 + number, *["name"] * 1000] for number in range(101)), "XGROUP CREATE x g 0"
+    )
     node.apply("FT.CREATE i SCHEMA f TAG", *(f"HSET {number} f v" for number in range(100)))
     node.apply_group(jobs_group(JobLimits(False, (), 1 << 30, 0, BUDGET)))
     assert str(node.write(call)).startswith("OOM this request needs more than")

@@ -152,6 +152,19 @@ def test_the_replies_of_a_transaction_count(commands):
     assert node.apply("INCR n", *commands * 5, kind=TXN)[0] == 1
 
 
+def test_a_pop_that_does_not_fit_discards_its_transaction():
+    node = limited(["RPUSH", "list", *range(5000)])
+    assert "because of: OOM this request" in error_of(node.apply("INCR n", "LPOP list 5000", kind=TXN))
+    assert node.read("EXISTS n") == 0
+
+
+def test_elements_can_be_removed_from_a_list_that_exceeds_the_budget():
+    node = limited(["RPUSH", "list", *range(5000), 7])
+    assert node.apply("LREM list 0 7", "LINDEX list 7", "LINDEX list -1", kind=TXN) == [2, b"8", b"4999"]
+    node.send("session", "LTRIM list 0 9")
+    assert node.read("LLEN list") == 10
+
+
 def test_the_large_replies_of_all_sessions_share_a_limit():
     node = with_spare(1)
     node.apply(*(["RPUSH", "jobs", "x" * 200 * KIB] for _ in range(4)))
@@ -191,8 +204,9 @@ def with_spare(mib):
         REPEATED + "redis.call('EXISTS', unpack(t))",
         REPEATED + "redis.acl_check_cmd('EXISTS', unpack(t))",
         "--" + "x" * 2 * MIB,
+        "loadstring(string.rep(' ', 2 ^ 21))",
     ],
-    ids=["heap", "caught", "reply", "arguments", "permission", "source"],
+    ids=["heap", "caught", "reply", "arguments", "permission", "source", "loadstring"],
 )
 def test_the_memory_of_lua_counts(text):
     node, writing = with_spare(24), script(f"redis.call('SET', 'k', 1) {text}")
@@ -207,6 +221,10 @@ def test_the_heap_and_the_writes_of_a_script_share_the_budget():
     assert with_spare(45).apply(script(LONG + heap), script(LONG + writes), kind=TXN) == [None, None]
     for both in (heap + writes, writes + heap):
         assert error_of(with_spare(45).write(script(LONG + both))).startswith("OOM")
+
+
+def test_no_refusal_depends_on_the_size_of_a_table_with_object_keys():
+    assert with_spare(24).write(script(LONG + "for n = 1, 30 do t[{}] = v .. n end")) is None
 
 
 def test_only_a_new_library_must_load_within_the_budget():
