@@ -19,6 +19,7 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import ColdValue, parse
 from raftkv.machine.cold_keys import UNLIMITED, ColdKeys
 from raftkv.machine.results import EncodedReplies, RowResults
+from raftkv.server.reads.pacing import SLICE_BYTES as PACED_SLICE_BYTES
 from raftkv.server.telemetry import containment
 from raftkv.server.tier import ROUNDS_MAX, TURN_BYTES
 from raftkv.store.value_types.registry import value_type_of
@@ -134,7 +135,9 @@ class ColdReads:
         wait = self._resumed
         if wait is None or wait.request is not request or not wait.is_due:
             keys = ColdKeys(machine)
-            end, count = keys.add_commands(request.database, raw, SLICE_BYTES if _may_slice(request) else UNLIMITED)
+            # Values that are fetched faster than the client reads them would be spilled again first.
+            ahead = PACED_SLICE_BYTES if run_slice else SLICE_BYTES
+            end, count = keys.add_commands(request.database, raw, ahead if _may_slice(request) else UNLIMITED)
             if not keys.size:
                 return (
                     run_slice(request.count) if run_slice else machine.runner.run_rows(context, request, writes=False)
