@@ -169,7 +169,7 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
         pipeline = db.pipeline(transaction=False).incr("n").bitop("OR", "out", *keys).incr("n")
         first, refused, second = pipeline.execute(raise_on_error=False)
         assert (first, type(refused), second) == (1, redis.OutOfMemoryError, 2)
-        with pytest.raises(redis.exceptions.ExecAbortError, match="OOM .* fewer keys"):
+        with pytest.raises(redis.exceptions.ExecAbortError, match=r"OOM .* fewer keys"):
             db.pipeline().incr("n").bitop("OR", "out", *keys).execute()
         with pytest.raises(RaftKVError, match="fewer keys"):
             session.bitop("OR", "out", *keys)
@@ -203,7 +203,7 @@ def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader
         follower.config_set("client-output-buffer-limit", "256mb")
         db.set("large", bytes(resources.MIB))
         transaction = follower.pipeline().incr("n")
-        for _ in range(30):
+        for _ in range(23):  # within the budget of a request
             transaction.get("large")
         with pytest.raises(redis.ResponseError, match=f"more than the {resources.RAM // 8} bytes"):
             transaction.execute()

@@ -170,7 +170,7 @@ def test_eventual_databases_open_on_demand_and_their_clients_reconnect(tmp_path,
 # ---------------------------------------------------------------- ClientSupervisor
 def supervise(*clients, **settings):
     log, metrics = Mock(), Metrics()
-    registry = Mock(__iter__=lambda _self: iter(clients))
+    registry = Mock(__iter__=lambda _self: iter(clients), memory=Mock(limit=1 << 30))
     return ClientSupervisor(Settings(**settings), registry, Mock(monotonic=lambda: 100.0), metrics, log), metrics, log
 
 
