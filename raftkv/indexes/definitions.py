@@ -141,6 +141,14 @@ class Collections:
                     else:
                         collection.update_key(key, value)
 
+    def restore_key(self, key: bytes, value_at: Callable[[bytes], Any]) -> None:
+        """Update a key after a rollback. An unfinished build takes it back, so that refused writes add no entries."""
+        self.update_keys((key,), value_at)
+        for collection in self.all:
+            if collection.build is not None and not self._meters and key in collection:
+                collection.update_key(key, None)
+                collection.defer_key(key, exists=True)
+
     @contextmanager
     def metering(self, keys: Iterable[bytes]) -> Iterator[Meter]:
         """Count what the block's writes to ``keys`` add. Builds and writes to other keys do not count."""

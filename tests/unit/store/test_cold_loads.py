@@ -274,3 +274,14 @@ def test_a_script_cannot_copy_all_cold_values_into_an_index(data, index, call, v
         assert error in error_of(node.write(["EVAL", for_each_key(call), 0], version=version))
         assert node.write(["EVAL", "return redis.call('COPY', 'k59', 'new59')", 0]) == 1
     assert nodes[0].machine.digest() == nodes[1].machine.digest()
+
+
+def test_refused_writes_do_not_fill_an_index_whose_build_is_paused():
+    node = Node(*HASHES, "FT.CREATE i SCHEMA f TAG")
+    ((_, index),) = all_indexes(node.machine.keyspace)
+    index.build.is_paused = True
+    script = for_each_key("'HSET', 'k' .. i, 'f', 'new'") + " redis.call('INFO')"
+    assert error_of(node.write(["EVAL", script, 0])).endswith("rolled back.")
+    assert not index.keys
+    advance_builds(node.machine, 1000)
+    assert (sorted(index.keys), node.read("FT.SEARCH i @f:{new} LIMIT 0 0").resp2) == (sorted(KEYS), [0])
