@@ -5,9 +5,9 @@ and compatible with Redis:
 
 - ``CONCAT`` is charged by length, and memory is checked first: a string can double forty times between two hook calls.
 - ``LT`` and ``LE`` are charged by length once the script holds a long string.
-- ``SETTABLE`` notifies the runtime in two cases. One is a key that is an object, such as a table, because its memory
-  address would decide the iteration order. The other is the assignment of a literal ``nil``, because that leaves an
-  empty slot that ``next`` spends time skipping.
+- ``SETTABLE`` and ``GETTABLE`` are left to the runtime if the key is an object, such as a table, because its memory
+  address would decide the iteration order and the table's size.
+- ``SETTABLE`` of a literal ``nil`` notifies the runtime, because ``next`` spends time skipping the empty slot.
 - ``TAILCALL`` of a library function becomes a plain call, so that errors name the calling line. Redis' library is
   written in C, which keeps the caller's frame; ours is written in Lua. Other tail calls are unchanged.
 - ``SETGLOBAL`` is redirected to a name that does not exist, so that it always fails.
@@ -20,8 +20,11 @@ identifier (lua/core.lua) and uses only free registers. The format is that of ``
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from itertools import accumulate
 from typing import Final
+
+from raftkv.rules import versioned
 
 _HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
 """Little-endian, with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
@@ -37,9 +40,9 @@ _DATA: Final = 63
 _JUMPS: Final = frozenset({_JMP, _FORLOOP, _FORPREP})
 _KEEP_A: Final = frozenset({_SETGLOBAL, _SETUPVAL, _SETTABLE, _JMP, _EQ, _LT, _LE, _TEST, _SETLIST, _CLOSE, _DATA})
 _SET_ONLY_A: Final = frozenset({*range(_SETGLOBAL), _NEWTABLE, *range(_ADD, _CONCAT), _TESTSET, _CLOSURE}) - {_LOADNIL}
-_NEED_OPERAND_TYPES: Final = frozenset({_SETTABLE, _CONCAT, _LT, _LE})
+_NEED_OPERAND_TYPES: Final = frozenset({_GETTABLE, _SETTABLE, _CONCAT, _LT, _LE})
 _GUARDED: Final = _NEED_OPERAND_TYPES | {_TAILCALL, _SETGLOBAL}
-_NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL}
+_NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL, _GETTABLE}
 _OPCODES: Final = bytes(byte & 63 for byte in range(256))
 _PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
 """``bytes.translate`` tables for the first byte of an instruction. ``_OPCODES`` extracts the opcode, and
@@ -56,6 +59,7 @@ _NO_JUMP: Final = 131071
 _BX_MAX: Final = 262143
 _REGISTERS_MAX: Final = 250
 _GUARD_REGISTERS: Final = 4
+_REMOVAL_WORDS: Final = 3
 _SHORT_BYTES: Final = 64
 """A string constant up to this length is not worth charging for."""
 _OTHER, _NUMBER, _SHORT_STRING = range(3)
@@ -65,22 +69,22 @@ class _TooComplexError(Exception):
     """With the runtime checks inserted, a function would exceed the limits of the Lua 5.1 bytecode format."""
 
 
-def instrument(dump: bytes) -> bytes | None:
+def instrument(version: int, dump: bytes) -> bytes | None:
     """Insert runtime checks for cost, memory and determinism into Lua bytecode produced by ``string.dump``.
 
     Return the new bytecode, or None if it would exceed the limits of the Lua 5.1 format.
     """
     if not dump.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {dump[: len(_HEADER)].hex()}; only {_HEADER.hex()} is supported")
-    if (simple := _without_tail_calls(dump)) is not None:
+    if (simple := _without_tail_calls(version, dump)) is not None:
         return simple
     try:
-        return _HEADER + _Function(dump, len(_HEADER)).guarded()
+        return _HEADER + _Function(dump, len(_HEADER)).guarded(version)
     except _TooComplexError:
         return None
 
 
-def _without_tail_calls(dump: bytes) -> bytes | None:
+def _without_tail_calls(version: int, dump: bytes) -> bytes | None:
     """Return the bytecode with all tail calls turned into plain calls, or None if the script needs any other rewriting.
 
     This is the fast path of :func:`instrument`, for a script that needs no inserted runtime checks and defines no
@@ -90,11 +94,16 @@ def _without_tail_calls(dump: bytes) -> bytes | None:
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]
     ops = dump[start:end:4].translate(_OPCODES)
-    if not _NOT_SIMPLE.isdisjoint(ops) or len(ops) > _NO_DATA_WORDS:
+    if not _NOT_SIMPLE.isdisjoint(ops) or len(ops) > _NO_DATA_WORDS or _reads_by_variable(version, dump[start:end]):
         return None
     changed = bytearray(dump)
     changed[start:end:4] = dump[start:end:4].translate(_PLAIN_CALLS)
     return bytes(changed)
+
+
+@versioned
+def _reads_by_variable(_version: int, code: bytes) -> bool:
+    return any(word & 63 == _GETTABLE and word >> 14 & 511 < _CONSTANT for (word,) in _INT.iter_unpack(code))
 
 
 def _abc(op: int, a: int, b: int, c: int = 0) -> int:
@@ -109,6 +118,23 @@ def _abx(op: int, a: int, bx: int) -> int:
 
 def _if_set(register: int, block: list[int]) -> list[int]:
     return [_abc(_TEST, register, 0), _abx(_JMP, 0, _NO_JUMP + len(block)), *block]
+
+
+@versioned
+def _read_guard(
+    _version: int, free: int, load_global: Callable[[int, bytes], int], result: int, table: int, key: int
+) -> list[int]:
+    """Return the guard of a ``GETTABLE``. It calls the runtime only once the script has stored an object key."""
+    call = [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), _abc(_CALL, free, 3, 3)]
+    call += _if_set(free, [_abc(_MOVE, result, free + 1), _abx(_JMP, 0, _NO_JUMP + 1)])
+    return [load_global(free, b"(get)"), *_if_set(free, call)]
+
+
+@versioned
+def _store_object_key(_version: int, free: int, load_value: int, skipped: int) -> list[int]:
+    """Complete the call of a ``SETTABLE`` guard, and skip instructions if it has stored the value."""
+    call = [load_value, _abc(_CALL, free, 4, 2)]
+    return call + _if_set(free, [_abx(_JMP, 0, _NO_JUMP + skipped)])
 
 
 def _target(pc: int, word: int) -> int:
@@ -215,11 +241,11 @@ class _Function:
         call = [self._load(free + 1, left), self._load(free + 2, right), _abc(_CALL, free, 3, 1)]
         return [self._global(free, b"(compare)"), *_if_set(free, call)]
 
-    def _key_guard(self, table: int, key: int) -> list[int]:
+    def _key_guard(self, table: int, key: int, call: list[int]) -> list[int]:
         """Return the instructions to insert before a ``SETTABLE``, to detect when an object, such as a table or
         function, is used as a table key.
 
-        The instructions look up a check function by ``type(key)`` and, if there is one, call ``check(table, key)``.
+        The instructions look up a check function by ``type(key)`` and, if there is one, pass it to ``call``.
         """
         free = self._registers
         return [
@@ -228,7 +254,7 @@ class _Function:
             _abc(_CALL, free, 2, 2),
             self._global(free + 1, b"(keys)"),
             _abc(_GETTABLE, free, free + 1, free),
-            *_if_set(free, [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), _abc(_CALL, free, 3, 1)]),
+            *_if_set(free, [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), *call]),
         ]
 
     def _removal_guard(self, table: int) -> list[int]:
@@ -249,15 +275,19 @@ class _Function:
         plain = [*code[start:pc], _abc(_CALL, callee, code[pc] >> 23), _abc(_RETURN, callee, 0)]
         return start, [self._global(free, b"(library)"), _abc(_GETTABLE, free, free, callee), *_if_set(free, plain)]
 
-    def _operand_guard(self, op: int, word: int, known: dict[int, int]) -> list[int]:
-        a, b, c = word >> 6 & 255, word >> 23, word >> 14 & 511
+    def _operand_guard(self, version: int, op: int, word: int, known: dict[int, int]) -> list[int]:
+        free, a, b, c = self._registers, word >> 6 & 255, word >> 23, word >> 14 & 511
         if op == _CONCAT:
             operands = [number for number in range(b, c + 1) if known.get(number) != _SHORT_STRING]
             return self._concat_guard(operands) if operands else []
         if op == _SETTABLE:
             if b >= _CONSTANT:
                 return []
-            return ([] if b in known else self._key_guard(a, b)) + (self._removal_guard(a) if c == self._nil else [])
+            removes = c == self._nil
+            call = _store_object_key(version, free, self._load(free + 3, c), 1 + _REMOVAL_WORDS * removes)
+            return ([] if b in known else self._key_guard(a, b, call)) + (self._removal_guard(a) if removes else [])
+        if op == _GETTABLE:
+            return [] if c >= _CONSTANT or c in known else _read_guard(version, free, self._global, a, b, c)
         return [] if self._operand_type(b, known) or self._operand_type(c, known) else self._compare_guard(b, c)
 
     # ------------------------------------------------------------ which operands need no guard
@@ -280,9 +310,8 @@ class _Function:
             for op, word in zip(self._ops[start:end], self._code[start:end], strict=True)
         )
 
-    def _operand_guards(self) -> dict[int, list[int]]:
-        """Return the runtime checks to insert before ``SETTABLE``, ``CONCAT``, ``LT`` and ``LE``, by instruction
-        position.
+    def _operand_guards(self, version: int) -> dict[int, list[int]]:
+        """Return the runtime checks to insert before the instructions in _NEED_OPERAND_TYPES, by position.
 
         A check is omitted if the inferred operand types make it unnecessary. Register types are tracked within each
         basic block. Only the variable of a numeric loop keeps its type across blocks.
@@ -297,7 +326,7 @@ class _Function:
                 loops.pop(pc, None)
                 known = dict.fromkeys(loops.values(), _NUMBER)
             if op in _NEED_OPERAND_TYPES:
-                guards[pc] = self._operand_guard(op, word, known)
+                guards[pc] = self._operand_guard(version, op, word, known)
             a = word >> 6 & 255
             if op in _SET_ONLY_A:
                 kind = self._result_type(op, word, known)
@@ -312,9 +341,9 @@ class _Function:
         return guards
 
     # ------------------------------------------------------------ output
-    def _insert_guards(self) -> None:
+    def _insert_guards(self, version: int) -> None:
         code, ops = self._code, self._ops
-        guards = {} if _NEED_OPERAND_TYPES.isdisjoint(ops) else self._operand_guards()
+        guards = {} if _NEED_OPERAND_TYPES.isdisjoint(ops) else self._operand_guards(version)
         for pc, op in enumerate(ops):
             if op == _TAILCALL:
                 start, guard = self._tail_call_guard(pc)
@@ -343,10 +372,10 @@ class _Function:
             done = pc
         self._locals = [(name, moved[start], moved[end]) for name, start, end in self._locals]
 
-    def guarded(self) -> bytes:
+    def guarded(self, version: int) -> bytes:
         """Return this function's bytecode with the runtime checks inserted, in the format of ``string.dump``."""
         if not _GUARDED.isdisjoint(self._ops):
-            self._insert_guards()
+            self._insert_guards(version)
         return b"".join(
             [
                 self._head,
@@ -355,7 +384,7 @@ class _Function:
                 self._constants,
                 *[b"\x04%b%b\0" % (_SIZE.pack(len(name) + 1), name) for name in self._added],
                 _INT.pack(len(self._children)),
-                *[child.guarded() for child in self._children],
+                *[child.guarded(version) for child in self._children],
                 struct.pack(f"<i{len(self._lines)}ii", len(self._lines), *self._lines, len(self._locals)),
                 *[name + _SPAN.pack(start, end) for name, start, end in self._locals],
                 self._upvalue_names,

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from hashlib import sha1
 from pathlib import Path
 from typing import Any, ClassVar, Final, NamedTuple
@@ -85,7 +85,7 @@ _FILES: Final = (
 )
 _EXTENSIONS: Final = {
     "version6": ("core", "json", "msgpack", "redis", "run"),
-    "version11": ("core", "base", "standard", "redis", "run"),
+    "version11": ("core", "base", "standard", "msgpack", "redis", "run"),
 }
 """The files that each folder extends."""
 _SMALL_SPARE_BYTES: Final = 128 * 1024 * 1024
@@ -188,7 +188,7 @@ class State:
         lua = new_lua()
         self._prepare(lua)
         self.table = lua.table_from
-        services = lua.table_from({**host, b"instrument": instrument, b"sha1": _sha1})
+        services = lua.table_from({**host, b"instrument": partial(instrument, version), b"sha1": _sha1})
         services[b"and_table"] = lua.table_from(_and_table())
         first, *others = _library(version)
         core = lua.execute(first, services, *limits, private, name=b"=prelude")

@@ -223,8 +223,9 @@ def test_the_heap_and_the_writes_of_a_script_share_the_budget():
         assert error_of(with_spare(45).write(script(LONG + both))).startswith("OOM")
 
 
-def test_no_refusal_depends_on_the_size_of_a_table_with_object_keys():
-    assert with_spare(24).write(script(LONG + "for n = 1, 30 do t[{}] = v .. n end")) is None
+@pytest.mark.parametrize("fill", ["for n = 1, 30 do t[{}] = v .. n end", "for n = 1, 1e6 do t[{}] = n end"])
+def test_a_heap_with_object_keys_counts(fill):
+    assert error_of(with_spare(24).write(script(LONG + fill))).startswith("OOM")
 
 
 def test_only_a_new_library_must_load_within_the_budget():
