@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -97,10 +98,14 @@ class Build:
     """The hash slots that remain to be listed. None until the build begins."""
     keys: list[bytes] = field(default_factory=list)
     """The keys that have been listed, but not yet added."""
+    deferred: dict[bytes, None] = field(default_factory=dict)
+    """The keys that were written since, and have no entries."""
     outdated: list[bytes] = field(default_factory=list)
     """The keys that may still have the entries of an earlier value. They are updated first, and need no free memory."""
     deferred_at_bytes: int = 0
     """The size of the collection when updates were last deferred."""
+    bytes_max: float = math.inf
+    """The size above which writes leave their keys to the build, because a short write can add a long document."""
     examined: int = 0
     is_paused: bool = False
     """Whether this node has no memory to continue."""
@@ -154,7 +159,9 @@ class Collection(ABC):
         else:
             self.update_key(key, None)  # it may be listed as invalid
             if exists:
-                build.keys.append(key)
+                build.deferred[key] = None
+            else:
+                build.deferred.pop(key, None)
 
     @abstractmethod
     def update_key(self, key: bytes, value: Any) -> None:

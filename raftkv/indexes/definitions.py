@@ -140,14 +140,23 @@ class Collections:
                         self._update_metered(collection, key, value)
                     else:
                         collection.update_key(key, value)
+                    if collection.build is not None and not self.defers:
+                        collection.build.deferred.pop(key, None)
+                        self._defer_if_full(collection, key)
 
-    def restore_key(self, key: bytes, value_at: Callable[[bytes], Any]) -> None:
-        """Update a key after a rollback. An unfinished build takes it back, so that refused writes add no entries."""
-        self.update_keys((key,), value_at)
+    def defer_excess(self, keys: list[bytes]) -> None:
+        """Return keys that were added only to be measured to the builds that have no room for them."""
         for collection in self.all:
-            if collection.build is not None and not self._meters and key in collection:
-                collection.update_key(key, None)
-                collection.defer_key(key, exists=True)
+            for key in keys if collection.build is not None else ():
+                self._defer_if_full(collection, key)
+
+    def _defer_if_full(self, collection: Collection, key: bytes) -> None:
+        build = collection.build
+        assert build is not None
+        is_excess = key in collection and collection.memory > build.bytes_max
+        if is_excess and not any(key in meter.keys for meter in self._meters):
+            collection.update_key(key, None)
+            build.deferred[key] = None
 
     @contextmanager
     def metering(self, keys: Iterable[bytes]) -> Iterator[Meter]:

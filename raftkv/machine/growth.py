@@ -350,6 +350,8 @@ class GrowthLimit:
         self.grown += added
         if keys:
             _charge_indexes(context, added)
+        if database.collections is not None:
+            database.collections.defer_excess(keys)
         return reply
 
     def _charge(self, context: Context, key_ref: _KeyRef, size: int) -> None:

@@ -9,6 +9,7 @@ The same builds take over the index updates of expiry and slot moves, which can 
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -59,6 +60,20 @@ def _after_defining(keyspace: Keyspace, database: Database, definition: AnyDefin
         keyspace.snapshot_version = max(keyspace.snapshot_version, needed)
     if not database.size:
         finish_builds(database)
+    limit_builds(keyspace)
+
+
+def limit_builds(keyspace: Keyspace) -> None:
+    """Set how far writes may fill each unfinished index. The pending ones share the room that the leader has logged."""
+    limits = keyspace.job_limits
+    builds = [(item.build, item, number) for number, item in all_indexes(keyspace) if item.build is not None]
+    for build, collection, number in builds:
+        if build.is_paused:
+            build.bytes_max = collection.memory
+        elif limits is not None and is_pending(keyspace, number, collection):
+            build.bytes_max = limits.pending_bytes_max / len(builds)
+        else:
+            build.bytes_max = math.inf
 
 
 def drop_search_indexes(database: Database, names: Iterable[bytes] | None = None) -> None:
@@ -90,8 +105,10 @@ def advance_build(database: Database, collection: Collection, keys_max: int = sy
     if not build.outdated:
         while build.slots and len(build.keys) < keys_max:
             build.keys += database.bucket(build.slots.pop())
+        while build.deferred and len(build.keys) < keys_max:
+            build.keys.append(build.deferred.popitem()[0])
         build.examined += _update_last(database, collection, build.keys, keys_max)
-    if not (build.slots or build.keys or build.outdated):
+    if not (build.slots or build.keys or build.deferred or build.outdated):
         collection.build = None
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.server.telemetry import containment
-from raftkv.store.index_builds import advance_build, all_indexes, is_pending
+from raftkv.store.index_builds import advance_build, all_indexes, is_pending, limit_builds
 
 if TYPE_CHECKING:
     from raftkv.indexes.collection import Collection
@@ -66,6 +66,7 @@ class IndexBuilder:
             self.has_paused |= build.is_paused
             if not build.is_paused:
                 builds[collection] = number
+        limit_builds(keyspace)
         return builds
 
     def _step(self, error: RaftKVError | None) -> None:

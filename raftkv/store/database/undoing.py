@@ -123,7 +123,7 @@ class UndoableTables(TieredTables):
         self._dirty[key_slot(key)] = 1
         self.index_fields(key, value)
         if self.collections is not None:
-            self.collections.restore_key(key, self.raw)
+            self.collections.update_keys((key,), self.raw)
         if self.labels is not None and known_type_of(value) is TIME_SERIES:
             value = self.raw(key)
         if type(value) in INDEXED_CLASSES:

@@ -12,7 +12,7 @@ from raftkv.machine.batch import TXN
 from raftkv.machine.memory import ceiling_group, full_group, jobs_group
 from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.database.loads import LOADS_PER_KEY_MAX
-from raftkv.store.index_builds import all_indexes
+from raftkv.store.index_builds import all_indexes, limit_builds
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import LATEST, V10
 from tests.unit.history.command_node import error_of
@@ -276,12 +276,31 @@ def test_a_script_cannot_copy_all_cold_values_into_an_index(data, index, call, v
     assert nodes[0].machine.digest() == nodes[1].machine.digest()
 
 
-def test_refused_writes_do_not_fill_an_index_whose_build_is_paused():
-    node = Node(*HASHES, "FT.CREATE i SCHEMA f TAG")
+EDIT_ALL = for_each_key("'HSET', 'k' .. i, 'n', 1")
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize(
+    ("writes", "edited"),
+    [
+        ([["HSET", key, "n", 1] for key in KEYS], len(KEYS)),
+        ([["EVAL", EDIT_ALL, 0]], len(KEYS)),
+        ([["EVAL", EDIT_ALL + " redis.call('INFO')", 0]], 0),
+    ],
+    ids=["commands", "script", "refused script"],
+)
+def test_writes_do_not_fill_an_index_that_has_no_room(writes, edited, is_paused):
+    node = Node(*HASHES)
+    node.apply_group(ceiling_group(0, 1 << 30))
+    node.apply_group(jobs_group(JobLimits(False, (), is_paused << 30, 0, 1 << 30)))
+    node.write("FT.CREATE i SCHEMA f TAG n NUMERIC")
     ((_, index),) = all_indexes(node.machine.keyspace)
-    index.build.is_paused = True
-    script = for_each_key("'HSET', 'k' .. i, 'f', 'new'") + " redis.call('INFO')"
-    assert error_of(node.write(["EVAL", script, 0])).endswith("rolled back.")
-    assert not index.keys
+    if is_paused:
+        index.build.is_paused = True
+        limit_builds(node.machine.keyspace)
+    for write in writes * 2:
+        node.write(write)
+    assert (len(index.keys), len(index.build.keys) + len(index.build.deferred)) == (0, len(KEYS))
+    node.apply_group(jobs_group(None))
     advance_builds(node.machine, 1000)
-    assert (sorted(index.keys), node.read("FT.SEARCH i @f:{new} LIMIT 0 0").resp2) == (sorted(KEYS), [0])
+    assert (sorted(index.keys), node.read("FT.SEARCH i @n:[1,1] LIMIT 0 0").resp2) == (sorted(KEYS), [edited])
