@@ -12,6 +12,7 @@ from typing import Final
 from raftkv.commands import costs
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import TABLE, Argv, Command, Context, command
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.traits import ExecutedCommand, always
 from raftkv.errors import CommandError
 from raftkv.history.limits import admit_key
@@ -94,7 +95,9 @@ def _past_context(ctx: Context, point: Point, inner: Command, argv: Argv) -> Con
         for linked in _linked_series(inner, argv, db.stored(key)):
             load(linked)
     keyspace.now_ms = max(clocks.values())
-    return Context(keyspace, ctx.db_index, ctx.index, ctx.rng, version=ctx.version, in_script=ctx.in_script)
+    past = Context(keyspace, ctx.db_index, ctx.index, ctx.rng, version=ctx.version, in_script=ctx.in_script)
+    past.memory = ctx.memory or new_budget(ctx)
+    return past
 
 
 @command(

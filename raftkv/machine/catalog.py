@@ -43,6 +43,7 @@ from raftkv.schemas.commands import has_version_10_schema
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import set_shared_definitions, shared_definitions
 from raftkv.store.index_builds import add_index, redefine_index
+from raftkv.store.jobs import table_bytes_max
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb.functions import load_functions
 from raftkv.versions import V9
@@ -271,7 +272,7 @@ class Catalog:
         library = context.keyspace.library
         if order.generation is None or order.generation >= self.generation:
             script = get_runtime(library, context.version).scripts[order.text]  # raises if it does not compile
-            library.cache_transient(script.program.digest, order.text)
+            library.cache_transient(script.program.digest, order.text, table_bytes_max(context.keyspace.job_limits))
         return OK
 
     # ------------------------------------------------------------ shard 0

@@ -15,6 +15,7 @@ from typing import Final, Protocol, TypeAlias
 
 from raftkv.machine.authors import Authors
 from raftkv.machine.batch import WatchedKey
+from raftkv.store.jobs import table_bytes_max
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
 
@@ -62,6 +63,7 @@ class Watches:
         self.listeners = listeners
         self._authors = authors or Authors()
         self.by_key: dict[tuple[int, bytes], Watch] = {}
+        self._key_bytes = 0
         self.index = 0
         """The index of the entry being applied, set by the state machine."""
 
@@ -71,8 +73,10 @@ class Watches:
         watch = self.by_key.pop(db_key, None)
         expired = self._expired(database, key)
         if watch is None:
-            while len(self.by_key) >= WATCHES_MAX:
-                del self.by_key[next(iter(self.by_key))]
+            self._key_bytes += len(key)
+            bytes_max = table_bytes_max(self._keyspace.job_limits)
+            while self.by_key and (len(self.by_key) >= WATCHES_MAX or self._key_bytes > bytes_max):
+                self._remove(next(iter(self.by_key)))
             watch = Watch(index, now_ms, expired)
         if expired and not watch.expired:
             watch.changed_index = index  # earlier watchers must see the expiry, even before the key is removed
@@ -80,6 +84,10 @@ class Watches:
         self.by_key[db_key] = watch
         if self._keyspace.databases[database].watched is None:
             self.update_hooks()
+
+    def _remove(self, db_key: tuple[int, bytes]) -> None:
+        del self.by_key[db_key]
+        self._key_bytes -= len(db_key[1])
 
     def unchanged(self, watched: WatchedKey) -> bool:
         """Return whether the key is unchanged since the watch was registered."""
@@ -105,6 +113,7 @@ class Watches:
         """Load the output of :meth:`packed` into this empty object."""
         for database, key, changed_index, registered_ms, expired in packed:
             self.by_key[database, key] = Watch(changed_index, registered_ms, expired)
+            self._key_bytes += len(key)
         self.update_hooks()
 
     def update_hooks(self) -> None:
@@ -145,7 +154,7 @@ class Watches:
     def drop_slots(self, first: int, last: int) -> None:
         """Remove the registrations of keys that move to another shard, so that their transactions fail."""
         for db_key in [db_key for db_key in self.by_key if first <= key_slot(db_key[1]) <= last]:
-            del self.by_key[db_key]
+            self._remove(db_key)
         self.update_hooks()
 
     def collect(self, now_ms: int) -> None:
@@ -155,7 +164,7 @@ class Watches:
             db_key = next(iter(self.by_key))
             if self.by_key[db_key].registered_ms + TTL_MS > now_ms:
                 break
-            del self.by_key[db_key]
+            self._remove(db_key)
             changed = True
         if changed:
             self.update_hooks()

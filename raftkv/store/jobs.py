@@ -7,7 +7,13 @@ written to the log (:mod:`raftkv.machine.memory`).
 
 from __future__ import annotations
 
+import math
+from typing import Final
+
 import msgspec
+
+TABLE_SHARE: Final = 4
+"""Each table that clients can fill outside ``maxmemory`` may take this fraction of the spare RAM."""
 
 
 class JobLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -28,3 +34,8 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     def fields(self) -> tuple[object, ...]:
         """The form that is stored and hashed. Cluster version 10 lacks the last field."""
         return msgspec.structs.astuple(self)[: None if self.request_bytes_max else -1]
+
+
+def table_bytes_max(limits: JobLimits | None) -> float:
+    """Return the limit for each of these: loaded scripts and functions, cached scripts, and the names of watched keys."""
+    return limits.request_bytes_max // TABLE_SHARE if limits is not None and limits.request_bytes_max else math.inf

@@ -13,9 +13,12 @@ from typing import Any, Final
 
 from xxhash import xxh3_128_intdigest
 
+from raftkv.errors import LimitError
+
 TRANSIENT_MAX: Final = 10_000
 """The maximum number of cached EVAL scripts. The oldest is evicted first."""
 TRANSIENT_BYTES_MAX: Final = 64 * 1024 * 1024
+_SCRIPT_BYTES: Final = 160
 _SPAN: Final = 1 << 64
 _PAIR: Final = Struct("<QQ")
 
@@ -30,6 +33,7 @@ class Library:
 
     __slots__ = (
         "_functions_sum",
+        "_loaded_bytes",
         "_sum",
         "_transient",
         "_transient_bytes",
@@ -49,7 +53,7 @@ class Library:
         self.runtimes: dict[int, Any] = {}
         """The interpreters and their compiled code (:func:`raftkv.commands.scripts.runtime.get_runtime`). Not replicated."""
         self._transient: dict[bytes, None] = {}
-        self._transient_bytes = 0
+        self._transient_bytes = self._loaded_bytes = 0
         self._sum = self._functions_sum = 0
 
     def __bool__(self) -> bool:
@@ -66,13 +70,23 @@ class Library:
         elif name in self.scripts:
             return
         self.scripts[name] = text
+        self._loaded_bytes += _SCRIPT_BYTES + len(text)
         self._sum += 2 * _number(name)
+
+    def check_room(self, added: int, bytes_max: float) -> None:
+        """Raise LimitError if the loaded scripts and the functions may not grow by ``added`` bytes."""
+        if added > 0 and self._loaded_bytes + sum(map(len, self.functions.values())) + added > bytes_max:
+            raise LimitError(
+                f"scripts and functions would exceed {bytes_max} bytes, the most that the node's RAM can hold, so nothing "
+                "was changed. Remove some with SCRIPT FLUSH or FUNCTION DELETE, or give the nodes more RAM",
+                code="OOM",
+            )
 
     def is_loaded(self, name: bytes) -> bool:
         """Return whether a script is cached for good, as by SCRIPT LOAD."""
         return name in self.scripts and name not in self._transient
 
-    def cache_transient(self, name: bytes, text: bytes) -> None:
+    def cache_transient(self, name: bytes, text: bytes, bytes_max: float = TRANSIENT_BYTES_MAX) -> None:
         """Cache a script that arrived through EVAL, evicting the oldest such scripts if the cache is full."""
         if name in self.scripts:
             return
@@ -80,7 +94,8 @@ class Library:
         self._transient[name] = None
         self._transient_bytes += len(text)
         self._sum += _number(name)
-        while len(self._transient) > TRANSIENT_MAX or self._transient_bytes > TRANSIENT_BYTES_MAX:
+        bytes_max = min(max(bytes_max, len(text)), TRANSIENT_BYTES_MAX)
+        while len(self._transient) > TRANSIENT_MAX or self._transient_bytes > bytes_max:
             oldest = next(iter(self._transient))
             del self._transient[oldest]
             self._transient_bytes -= len(self.scripts.pop(oldest))
@@ -90,7 +105,7 @@ class Library:
         """Remove all scripts. Function libraries are kept."""
         self.scripts.clear()
         self._transient.clear()
-        self._transient_bytes = self._sum = 0
+        self._transient_bytes = self._loaded_bytes = self._sum = 0
 
     def set_functions(self, functions: dict[bytes, bytes]) -> None:
         """Replace all function libraries."""

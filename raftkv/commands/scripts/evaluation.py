@@ -24,6 +24,7 @@ from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
+from raftkv.store.jobs import table_bytes_max
 from raftkv.versions import LATEST
 
 _WRITES = "logged noscript stale skip_monitor no_mandatory_keys"
@@ -87,7 +88,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
     script = runtime.scripts[argv[1]] if len(argv[1]) <= UNCHECKED_CODE_BYTES_MAX else runtime.script(ctx, argv[1])
     if script.program.digest not in library.scripts:
-        library.cache_transient(script.program.digest, argv[1])
+        library.cache_transient(script.program.digest, argv[1], table_bytes_max(ctx.keyspace.job_limits))
     reads = script.flags is not None and b"no-writes" in script.flags
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
@@ -169,6 +170,8 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
+    if not library.is_loaded(name):
+        library.check_room(len(argv[2]), table_bytes_max(ctx.keyspace.job_limits))
     get_runtime(library, ctx.version).script(ctx, argv[2])  # raises if it does not compile
     library.load(name, argv[2])
     return name

@@ -25,6 +25,7 @@ from raftkv.protocol.replies import OK, Reply, SetReply
 from raftkv.rules import versioned
 from raftkv.scripting import parse_library_shebang
 from raftkv.store.extensions import check_may_set_libraries
+from raftkv.store.jobs import table_bytes_max
 from raftkv.store.library import Library
 from raftkv.store.rdb.functions import dump_functions, load_functions
 
@@ -298,6 +299,8 @@ def _load_libraries(ctx: Context, library: Library, libraries: dict[bytes, bytes
     if (memory := ctx.memory or new_budget(ctx)) is not None:
         stored = get_function_index(library, ctx.version).by_code  # built first, because only some replicas have it
         memory.require(COMPILER_FACTOR * sum([len(code) for code in libraries.values() if code not in stored]))
+    added = sum(map(len, libraries.values())) - sum(map(len, library.functions.values()))
+    library.check_room(added, table_bytes_max(ctx.keyspace.job_limits))
     engine.budget = memory
     try:
         set_libraries(library, libraries, ctx.version)

@@ -9,7 +9,7 @@ import pytest
 from chaos.fuzz.calls import Generator
 from raftkv.commands.registry import TABLE, Context
 from raftkv.errors import CommandError, RefusedError
-from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
+from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest
 from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.machine.sessions import IDLE_MS
 from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
@@ -235,3 +235,43 @@ def test_only_a_new_library_must_load_within_the_budget():
     node.apply_group(jobs_group(JobLimits(False, (), 0, 0, 24 * MIB)))
     node.restart()
     assert "Function f already exists" in error_of(node.write(library("other", f="return 1")))
+
+
+# ------------------------------------------------------------------ tables outside maxmemory
+def padded(number):
+    return f"return {number} --" + "x" * 6000 + "\n"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_loaded_scripts_and_functions_share_a_limit(restarts):
+    node = limited(library("lib", f=padded(0)))
+    name = node.write(["SCRIPT", "LOAD", padded(1)])
+    node.write(["SCRIPT", "LOAD", padded(2)])
+    if restarts:
+        node.restart()
+    for load in (["SCRIPT", "LOAD", padded(3)], library("other", g="return 1 --" + "x" * 3000 + "\n")):
+        assert error_of(node.write(load)).startswith("OOM scripts and functions would exceed 20480 bytes")
+    assert node.write(["SCRIPT", "LOAD", padded(1)]) == name
+    node.write("SCRIPT FLUSH")
+    assert node.write(["EVALSHA", node.write(["SCRIPT", "LOAD", padded(3)]), 0]) == 3
+
+
+def test_the_script_cache_keeps_the_newest_that_fit():
+    node = limited()
+    assert [node.write(["EVAL", padded(number), 0]) for number in range(9)] == [*range(9)]
+    assert [*node.machine.keyspace.library.scripts.values()] == [padded(number).encode() for number in (6, 7, 8)]
+
+
+def test_long_watched_keys_evict_the_oldest_also_after_a_restart():
+    node, keys = limited(), [padded(number).encode() for number in range(9)]
+    for key in keys:
+        node.apply_group(Group(WATCH, 0, 1, encode_commands([[key, key]])))
+        if key is keys[-2]:
+            node.restart()
+    assert [key for _, key in node.machine.watches.by_key] == keys[-3:]
+
+
+def test_a_read_of_the_past_has_the_same_budget():
+    node = limited("HISTORY.KEEP k", "SADD k a")
+    read = ["HISTORY.AT", "INDEX", node.machine.index, "SRANDMEMBER", "k", -100_000]
+    assert error_of(node.read(read)).startswith("OOM this request")
