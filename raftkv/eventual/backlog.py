@@ -30,6 +30,7 @@ class ReplicationBacklog:
         self.records: deque[EncodedOperation] = deque()
         self._capacity = 0
         self._bytes = 0
+        self.bytes_max = KEPT_BYTES
         self.spare_bytes = KEPT_BYTES
         """The memory limit for operations that no connected peer needs."""
         self.head = 1
@@ -61,7 +62,7 @@ class ReplicationBacklog:
         """Whether the backlog uses over half of its memory limit, so operations that a peer needs may be
         dropped soon.
         """
-        return 2 * self._bytes > KEPT_BYTES
+        return 2 * self._bytes > self.bytes_max
 
     def since(self, number: int) -> Iterator[EncodedOperation]:
         """Iterate over the operations from position ``number`` on. Do not add operations while iterating."""
@@ -77,7 +78,7 @@ class ReplicationBacklog:
             return
         self.records += records
         self._bytes += sum([len(raw) + OPERATION_OVERHEAD_BYTES for _, _, raw in records])
-        while self._bytes > KEPT_BYTES or (
+        while self._bytes > self.bytes_max or (
             (len(self.records) > self._capacity or self._bytes > self.spare_bytes) and self.first < self.needed
         ):
             stripe, stamp, raw = self.records.popleft()

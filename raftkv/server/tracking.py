@@ -16,6 +16,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import islice
 from typing import Any, Final, Protocol
 
 from raftkv.errors import CommandError
@@ -31,6 +32,7 @@ INVALIDATE: Final = b"__redis__:invalidate"
 """The channel on which a RESP2 connection receives redirected invalidation messages."""
 KEYS_MAX: Final = 1_000_000
 """Maximum tracked keys. Beyond this, the oldest key is invalidated for its readers."""
+KEY_BYTES, READER_BYTES = 300, 40
 MAX_INVALIDATIONS: Final = 10_000
 """A client with more pending invalidations than this is told to flush its whole cache."""
 SEARCHED_KEYS_MAX: Final = 10_000
@@ -56,6 +58,7 @@ class Tracking:
         """The clients with tracking enabled."""
         self._readers: dict[bytes, dict[int, None]] = {}
         """The clients that have read each key. Keys are ordered by their first read."""
+        self._bytes = 0
         self._broadcast: dict[int, tuple[bytes, ...]] = {}
         self._no_loop: set[int] = set()
         self._pending: dict[int, dict[bytes, None] | None] = {}
@@ -84,7 +87,7 @@ class Tracking:
             table.pop(client.id, None)
         self._set_no_loop(client, wanted=False)
         if not self.clients:
-            self._readers.clear()
+            self._readers, self._bytes = {}, 0
             self._changes.listen(self, wanted=False)
 
     def _set_no_loop(self, client: Client, *, wanted: bool) -> None:
@@ -100,9 +103,29 @@ class Tracking:
     def read(self, client: Client, keys: Iterable[bytes]) -> None:
         """Track keys that ``client`` has just read from this node's state."""
         for key in keys:
-            self._readers.setdefault(key, {})[client.id] = None
-        while len(self._readers) > KEYS_MAX:
-            self.changed(0, next(iter(self._readers)))
+            self._track(key, client.id)
+            if len(self._readers) > KEYS_MAX or self._bytes > self._registry.tracking_bytes_max:
+                self._forget_oldest()
+
+    def _track(self, key: bytes, client: int) -> None:
+        readers = self._readers.setdefault(key, {})
+        if client not in readers:
+            self._bytes += READER_BYTES + (0 if readers else KEY_BYTES + len(key))
+            readers[client] = None
+
+    def _untrack(self, key: bytes) -> Iterable[int]:
+        """Remove a key from the table, and return its readers."""
+        if (readers := self._readers.pop(key, None)) is None:
+            return ()
+        self._bytes -= KEY_BYTES + len(key) + READER_BYTES * len(readers)
+        return readers
+
+    def _forget_oldest(self) -> None:
+        while len(self._readers) > KEYS_MAX or self._bytes > self._registry.tracking_bytes_max:
+            # Several at once, because finding the first key of a dict passes over those removed before it.
+            for key in [*islice(self._readers, 1 + len(self._readers) // 1000)]:
+                for client in self._untrack(key):
+                    self._invalidate(client, key)
 
     def read_elsewhere(self, client: Client, keys: Iterable[bytes]) -> None:
         """Send ``client`` an immediate cache invalidation for ``keys``.
@@ -132,9 +155,9 @@ class Tracking:
             author = self._changes.author() if self._no_loop else NO_AUTHOR
             if author not in self._no_loop:
                 author = NO_AUTHOR
-            for client in self._readers.pop(key, ()):
+            for client in self._untrack(key):
                 if client == author:
-                    self._readers[key] = {client: None}
+                    self._track(key, client)
                 else:
                     self._invalidate(client, key)
             for client, prefixes in self._broadcast.items():
@@ -152,7 +175,7 @@ class Tracking:
         """Tell every tracking client to invalidate its whole cache, because a snapshot replaced this node's data or
         this node may be missing changes.
         """
-        self._readers.clear()
+        self._readers, self._bytes = {}, 0
         self._invalidate_all(self.clients)
 
     def flush(self, client: Client) -> None:

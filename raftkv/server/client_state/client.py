@@ -178,6 +178,8 @@ class Client:
     """The size of the queued arguments, and the number of objects that hold them, if there are any."""
     transaction_failed: bool = False
     """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
+    watch_bytes: int = 0
+    """About the memory of ``watches``, including those that are being registered."""
     watch_shards: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """The shard of each of the ``watches`` that the transaction coordinator has registered."""
     watches: dict[tuple[int, bytes], int] = field(default_factory=dict)
@@ -187,6 +189,7 @@ class Client:
 
     def unwatch(self) -> None:
         """Discard the watched keys."""
+        self.watch_bytes = 0
         self.watches.clear()
         self.watch_shards.clear()
 

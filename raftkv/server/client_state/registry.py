@@ -7,6 +7,7 @@ the value that Redis reports when the feature is unused.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
@@ -19,7 +20,7 @@ _FIRST_ID: Final = 1
 class ClientRegistry:
     """Open connections by id. The caller enforces ``maxclients`` by checking :attr:`count` before it accepts."""
 
-    __slots__ = ("_by_id", "_last_id", "_received", "_rejected", "memory")
+    __slots__ = ("_by_id", "_last_id", "_received", "_rejected", "memory", "tracking_bytes_max")
 
     def __init__(self) -> None:
         self._by_id: dict[int, Client] = {}
@@ -27,6 +28,8 @@ class ClientRegistry:
         self._received = 0
         self._rejected = 0
         self.memory = ClientMemory()
+        self.tracking_bytes_max = math.inf
+        """The size of a table of tracked keys, above which its oldest keys are invalidated."""
 
     def next_id(self) -> int:
         """Return a new client id. Ids are unique within the process and increase, as CLIENT ID promises."""

@@ -31,6 +31,7 @@ from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.connections.host import ConnectionHost
 
 ONCE: Final = "RAFT.ONCE"
+_WATCH_BYTES: Final = 160
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}
@@ -81,6 +82,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         raise refusal
     if command.group == "scripting" or client.script_debug:
         _check_debugging(client, resolved)
+    if command.name == "WATCH":
+        client.watch_bytes += sum(_WATCH_BYTES + len(key) for key in argv[1:] if (client.db, key) not in client.watches)
 
 
 def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> None:

@@ -302,7 +302,7 @@ class Connection(asyncio.Protocol):
                 self._backlog.append((commands, data if parser.aligned else None, None, size))
             if state in IDLE_STATES:
                 self._run_backlog()
-            if parser.buffered or self._backlog or self.client.transaction:
+            if parser.buffered or self._backlog or self.client.transaction or self.client.watch_bytes > SMALL_BYTES:
                 self._charge()
         if parser.error is not None or len(self.replies) + len(self._backlog) >= MAX_PENDING:
             self._set_reading(False)
@@ -394,7 +394,7 @@ class Connection(asyncio.Protocol):
     def held_bytes(self) -> int:
         client = self.client
         queued = client.transaction_bytes + OBJECT_BYTES * client.transaction_objects if client.transaction else 0
-        return self.parser.held_bytes + self._waiting_bytes() + queued + self.output.held_bytes()
+        return self.parser.held_bytes + self._waiting_bytes() + queued + client.watch_bytes + self.output.held_bytes()
 
     def evict(self) -> None:
         self.output.evict()

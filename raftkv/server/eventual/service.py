@@ -27,6 +27,7 @@ from raftkv.errors import (
     RaftKVError,
     UnknownOutcomeError,
 )
+from raftkv.eventual.backlog import KEPT_BYTES
 from raftkv.eventual.chunks import CHUNKED
 from raftkv.eventual.disk_format import encode_entry
 from raftkv.eventual.operations import KEY_TTLS, LIFETIMES
@@ -250,6 +251,7 @@ class EventualDatabases:
             self._evictor.step()
             retention, limit = self.replicator.retention, self._budget.limit
             retention.maxmemory, retention.free_bytes = limit, limit - self._budget.used if limit else None
+            self.replicator.backlog.bytes_max = min(KEPT_BYTES, self._budget.spare_bytes)
             if self._gc_handle is None:
                 self._collect_garbage()
             self._replicate()

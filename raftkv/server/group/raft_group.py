@@ -56,6 +56,7 @@ from raftkv.server.writes import (
     Proposer,
     Ticker,
 )
+from raftkv.store.jobs import TABLE_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -182,6 +183,7 @@ class RaftGroup(Component):
             self.cursors,
             self.link_reports,
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
+            Periodic(self._share_spare_ram),
             self.pubsub,
             self._notifications,
             self.analytics,
@@ -299,6 +301,11 @@ class RaftGroup(Component):
             self.calls,
             self.pubsub.publish_from_script,
         )
+
+    def _share_spare_ram(self) -> None:
+        """Size the local tables that clients can fill outside ``maxmemory``."""
+        self._process.clients.tracking_bytes_max = share = self.memory.spare_bytes // TABLE_SHARE
+        self.pubsub.limit_memory(2 * share, self.raft.links.unsent_bytes)
 
     def _memory_use(self) -> Memory:
         return Memory(self.memory.used, self.memory.limit, self.memory.tiers)

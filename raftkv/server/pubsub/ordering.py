@@ -7,6 +7,7 @@ index of that transaction. A receiving node holds the message until it has appli
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
@@ -37,6 +38,7 @@ class HeldMessages:
         """Ordered by index, then by arrival. A publisher's indexes never decrease, so its order is preserved."""
         self._arrivals = count()
         self._bytes = 0
+        self.bytes_max = math.inf
         self._has_timer = False
 
     def deliver_after(self, index: int, kind: SubscriptionType, channel: bytes, message: bytes) -> None:
@@ -44,7 +46,7 @@ class HeldMessages:
         heappush(self._heap, (index, next(self._arrivals), kind, channel, message))
         self._bytes += _OVERHEAD_BYTES + len(channel) + len(message)
         self._release(self._applied())
-        while self._bytes > HELD_BYTES_MAX:
+        while self._bytes > min(HELD_BYTES_MAX, self.bytes_max):
             self._release(self._heap[0][0])
         self._start_timer()
 

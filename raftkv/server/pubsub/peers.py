@@ -96,6 +96,8 @@ class PeerSubscriptions:
         """The items to send at the end of this event loop iteration."""
         self._number = 0
         self._waiting: dict[int, _PendingAck] = {}
+        self.is_backed_up: Callable[[str], bool] = lambda _peer: False
+        """Returns whether so much waits for a peer that its messages are dropped."""
         self.local_counts: Callable[[], list[tuple[int, bytes, int]]] = list
         """Returns this node's subscriber counts."""
         self.deliver: Callable[[SubscriptionType, bytes, bytes, int], object] = lambda *_: None
@@ -108,7 +110,8 @@ class PeerSubscriptions:
         for peer, names in self._names.items():
             if count := sum(names.matching(kind, channel)):
                 receivers += count
-                self._send(peer, Published(kind, channel, message, after))
+                if not self.is_backed_up(peer):
+                    self._send(peer, Published(kind, channel, message, after))
         return receivers
 
     def receivers(self, kind: SubscriptionType, channel: bytes) -> int:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Raw, Reply
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client, SubscriptionType
@@ -20,6 +21,11 @@ from raftkv.server.telemetry import contain
 
 _VERBS: Final = {CHANNEL: b"subscribe", PATTERN: b"psubscribe", SHARD: b"ssubscribe"}
 _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
+_SUBSCRIPTION_BYTES: Final = 400
+
+
+def _size_of(names: Iterable[bytes]) -> int:
+    return sum(_SUBSCRIPTION_BYTES + len(name) for name in names)
 
 
 class PubSub(Component):
@@ -51,6 +57,13 @@ class PubSub(Component):
         self.relay: Callable[[bytes, bytes, bool], None] = lambda _channel, _message, _is_logged: None
         """Passes a message for an ordinary channel on to the other shards."""
         self._is_retired = False
+        self._subscription_bytes = 0
+        self._bytes_max = math.inf
+
+    def limit_memory(self, bytes_max: int, unsent_bytes: Callable[[str], int]) -> None:
+        """Set one limit for each of these: the subscriptions, the held messages, and those that wait for one peer."""
+        self._bytes_max = self._held.bytes_max = bytes_max
+        self.peers.is_backed_up = lambda peer: unsent_bytes(peer) > bytes_max
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.peers.on_link)
@@ -63,10 +76,17 @@ class PubSub(Component):
     ) -> Reply | Awaitable[Reply]:
         """Subscribe and return the confirmations. With ``wait``, confirm only after the peers have acknowledged.
 
-        Raises CommandError for a pattern that is too long, before any of the names is registered or announced.
+        Raises CommandError for a long pattern or a lack of memory, before any of the names is registered or announced.
         """
         if self._is_retired:
             raise CommandError("this shard was removed, and gets no messages; subscribe on another", code="CLUSTERDOWN")
+        added = _size_of(name for name in names if name not in client.subscribed(kind))
+        if added and self._subscription_bytes + added > self._bytes_max:
+            raise LimitError(
+                f"the subscriptions on this node would exceed {self._bytes_max} bytes, the most that its RAM can hold. Use "
+                "fewer or shorter names, or give the nodes more RAM",
+                code="OOM",
+            )
         if kind == PATTERN:
             for name in names:
                 compile_glob(name)
@@ -78,6 +98,7 @@ class PubSub(Component):
         acked = asyncio.Event()
         wanted = Counter({(kind, name): 1 for name in names if name not in client.subscribed(kind)})
         self._unconfirmed += wanted
+        self._subscription_bytes += (size := _size_of(names))
         self.peers.announce(self._counts(wanted), acked.set)
         try:
             await acked.wait()
@@ -85,6 +106,8 @@ class PubSub(Component):
             self._unconfirmed -= wanted
             self._announce(kind, names)
             raise
+        finally:
+            self._subscription_bytes -= size
         self._unconfirmed -= wanted
         if kind == SHARD and not all(map(self.serves, names)):  # the slot has left during the wait
             self.peers.call_later(0, self.drop_foreign_channels)
@@ -104,6 +127,7 @@ class PubSub(Component):
                 own[name] = None
                 changed.append(name)
             replies.append(_confirmation(client, _VERBS[kind], kind, name))
+        self._subscription_bytes += _size_of(changed)
         self._announce(kind, changed)
         return Raw(b"".join(replies))
 
@@ -149,6 +173,7 @@ class PubSub(Component):
     def _leave(self, kind: SubscriptionType, name: bytes, client: Client) -> None:
         clients = self._subscribers.by_type[kind][name]
         del clients[client.id]
+        self._subscription_bytes -= _size_of((name,))
         if not clients:
             self._subscribers.drop(kind, name)
 

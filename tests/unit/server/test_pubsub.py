@@ -344,3 +344,29 @@ def test_apply_publishes_for_a_transaction_from_version_4(version):
         assert (replies, published) == ([7, 7], [(b"PUBLISH", b"c", b"1"), (b"SPUBLISH", b"c", b"2")])
     else:
         assert ([type(reply) for reply in replies], published) == ([CommandError] * 2, [])
+
+
+def test_subscriptions_beyond_the_memory_are_refused_whole():
+    node = Net("a").nodes["a"]
+    node.pubsub.limit_memory(25_000, lambda _peer: 0)
+    one, two, names = node.connect(), node.connect(), [bytes([number]) * 10_000 for number in range(3)]
+    one.listen(CHANNEL, names[0])
+    with pytest.raises(CommandError, match="would exceed 25000 bytes"):
+        two.listen(CHANNEL, *names[1:])
+    assert not two.client.subscribed(CHANNEL)
+    node.pubsub.forget(one.client)
+    for _ in range(2):
+        two.listen(CHANNEL, *names[1:])
+    assert [*two.client.subscribed(CHANNEL)] == names[1:]
+
+
+def test_messages_do_not_pile_up_for_a_stalled_peer():
+    net = Net("a", "b", "c")
+    listeners = [net.nodes[name].connect() for name in "bc"]
+    for listener in listeners:
+        listener.listen(CHANNEL, b"c")
+    net.settle()
+    net.nodes["a"].pubsub.limit_memory(1000, {"b": 1001, "c": 1000}.get)
+    net.nodes["a"].pubsub.publish(CHANNEL, b"c", b"m")
+    net.settle()
+    assert [len(listener.received) for listener in listeners] == [0, 1]

@@ -106,3 +106,14 @@ def test_a_key_is_invalidated_once_and_only_for_tracking_clients():
     world.write(b"a", 3)
     world.run_loop()
     assert (stays.invalidated, leaves.invalidated) == ([[b"a"]], [])
+
+
+@given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 9)), max_size=60))
+def test_a_full_table_invalidates_its_oldest_keys(steps):
+    world = World()
+    world.registry.tracking_bytes_max = 45_000
+    for who, number in [*steps, *((0, number) for number in range(10, 15))]:
+        key = bytes([number]) * 10_000
+        world.write(key, 1) if who == 2 else world.read(world.clients[who], key)
+        world.run_loop()
+    assert [[key[0] for key in who.cache] for who in world.clients] == [[11, 12, 13, 14], []]
