@@ -12,7 +12,8 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any, Final
 
-from raftkv.commands.registry import Argv, lookup
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.request_memory import new_budget
 from raftkv.errors import RaftKVError
 from raftkv.protocol import typed
 from raftkv.protocol.decoder import ResponseError
@@ -49,6 +50,9 @@ async def run(
 
     Response headers are added to ``headers`` on both success and failure.
     """
+    if plan.validate is not None:
+        machine = connection.node.machine
+        plan.validate(new_budget(Context(machine.keyspace, growth=machine.runner.growth)))
     if params.db != "0":
         await connection.select(params.db)
     if connection.client.eventual and plan.needs_consensus:

@@ -14,7 +14,6 @@ import msgspec
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from raftkv.serialization import encode_json
 from raftkv.server.http_api.array_limits import check_array_limits
 from raftkv.server.http_api.problems import ProblemError
 from raftkv.server.http_api.routing import KEY, ROUTES
@@ -25,6 +24,7 @@ P = TypeVar("P", bound=Strict)
 BODY_TIMEOUT_S: Final = 60.0
 _AUTHORITY: Final = re.compile(r"\Ahttps?://[^/?]*")
 _LONE_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_FLOAT: Final = re.compile(r"(?<=[:,\[\s])-?\d+(?=[.eE])(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
 _CHARSETS: Final = frozenset({"utf-8", "utf8", "us-ascii", "utf-16", "utf-16le", "iso-8859-1", "windows-1252"})
 
 
@@ -141,14 +141,18 @@ def _decode_json(text: str, shape: type) -> Any:
         if not re.match(r"Expected `int[^`]*`, got `float`", str(error)):
             raise
     # Lax decoding would also take "5", so check the body strictly first, with whole floats written as integers.
-    plain = msgspec.json.Decoder(float_hook=_integer_if_whole).decode(text)
-    msgspec.json.decode(encode_json(plain), type=shape)
+    msgspec.json.decode(_with_integers(text), type=shape)
     return msgspec.json.decode(text, type=shape, strict=False)
 
 
-def _integer_if_whole(text: str) -> int | float:
-    number = float(text)
-    return int(number) if number.is_integer() and abs(number) < 2**53 else number
+def _with_integers(text: str) -> bytearray:
+    """Rewrite whole floats, even within strings. Parsing a document could take fifty times its size."""
+    rewritten, at = bytearray(), 0
+    for found in _FLOAT.finditer(text):
+        if (number := float(found[0])).is_integer() and abs(number) < 2**53:
+            rewritten += b"%b%d" % (text[at : found.start()].encode(), int(number))
+            at = found.end()
+    return rewritten + text[at:].encode()
 
 
 async def _read(request: web.BaseRequest, limit: int, hold: Callable[[int], None]) -> bytes:

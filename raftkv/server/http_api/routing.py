@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeVar, get_args, get_type_hints
 
 from raftkv.commands.registry import Argv
+from raftkv.commands.request_memory import RequestMemory
 from raftkv.server.http_api.schemas import NoParams, QueryParams, ReadParams, Strict
 
 T = TypeVar("T")
@@ -46,6 +47,8 @@ class Plan(Generic[T]):
     """Replaces ``commands`` in a cluster that can have hooks, if a hook could refuse one after another has had effect."""
     batch: Literal["transaction", "pipeline"] | None = None
     """Set for commands that the client chose. ``respond`` then gets all replies, with their types and their errors."""
+    validate: Callable[[RequestMemory | None], None] | None = None
+    """Raises ProblemError for invalid input, whose parsing needs a memory budget."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from msgspec import Raw
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.request_memory import RequestMemory
 from raftkv.errors import CommandError
 from raftkv.machine.batch import VERSION
 from raftkv.server.http_api import schemas
@@ -77,19 +79,25 @@ def set_document(key: bytes, query: schemas.WritePathParams, body: schemas.NewDo
                 "INVALID", "a part of a document has no ttl; POST /ttl/{key} sets the ttl of the whole document"
             )
         return Plan([command], _done_unless("the path matches nothing in this document"))
-    _validate_document(command[-1])
     expire = [] if body.ttl is None else [[b"PEXPIRE", key, _milliseconds(body.ttl)]]
     replace = [*command, b"REPLACE", *([] if body.ttl is None else [b"PX", _milliseconds(body.ttl)])]
-    return Plan([[b"DEL", key], command, *expire], _done, needs_consensus="a document", checked_form=[replace])
+    return Plan(
+        [[b"DEL", key], command, *expire],
+        _done,
+        needs_consensus="a document",
+        checked_form=[replace],
+        validate=partial(_validate_document, command[-1]),
+    )
 
 
-def _validate_document(document: bytes) -> None:
+def _validate_document(document: bytes, memory: RequestMemory | None) -> None:
     """Dry-run JSON.SET, so that an invalid document is rejected before the old value is deleted."""
+    _SCRATCH.memory = memory
     try:
         for argv in ([b"JSON.SET", b"", b"$", document], [b"DEL", b""]):
             lookup(argv).function(_SCRATCH, argv)
     except CommandError as error:
-        raise ProblemError("INVALID", error.message) from None
+        raise ProblemError("OOM" if error.code == "OOM" else "INVALID", error.message) from None
 
 
 @route("PATCH", "/json/{key}")
