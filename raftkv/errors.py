@@ -10,11 +10,21 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 BAD_VALUES_MAX: Final = 100
 """The maximum number of keys reported at once as having values that cannot be digested or written to a snapshot."""
 BAD_KEY_BYTES_MAX: Final = 1024
+_WRITING_SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL"})
+_SCRIPT_WITHOUT_EFFECT: Final = re.compile(
+    r"The script was rolled back|has written nothing|nothing was"
+    r"|^(NOSCRIPT|NOSPACE|CROSSSLOT|EXECABORT) (?!.* script: )"
+    r"|^OOM command not allowed"  # full memory stops a script only before its first write
+    r"|^ERR (Error compiling script|Function not found|Number of keys can't)"
+)
+"""The errors of a script that was rolled back or did not start. A script can return any other after it has written."""
 
 
 class RaftKVError(Exception):
@@ -244,3 +254,10 @@ def module_error(text: str) -> CommandError:
     """Return an error that begins with ``text`` instead of ERR, as many of Redis's modules do."""
     code, _, message = text.partition(" ")
     return CommandError(message, code=code)
+
+
+def is_definite(reply: RaftKVError, argv: Sequence[bytes] = ()) -> bool:
+    """Return whether an error reply to the command ``argv`` means that the command had no effect."""
+    if reply.code in {UnknownOutcomeError.code, PartialError.code}:
+        return False
+    return not (argv and argv[0].upper() in _WRITING_SCRIPTS) or _SCRIPT_WITHOUT_EFFECT.search(str(reply)) is not None

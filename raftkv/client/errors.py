@@ -5,11 +5,10 @@ An error's ``definite`` attribute is True if the operation definitely did not ha
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.errors import RaftKVError, UnknownOutcomeError, is_definite
 from raftkv.protocol.decoder import ResponseError as ResponseError  # noqa: PLC0414 -- a re-export
 
 
@@ -91,14 +90,6 @@ _CLASSES: Final[dict[str, type[ResponseError]]] = {
     "REJECTED": RejectedError,
     "TOOOLD": TooOldError,
 }
-_WRITING_SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL"})
-_SCRIPT_WITHOUT_EFFECT: Final = re.compile(
-    r"The script was rolled back|has written nothing|nothing was"
-    r"|^(NOSCRIPT|NOSPACE|CROSSSLOT|EXECABORT) (?!.* script: )"
-    r"|^OOM command not allowed"  # full memory stops a script only before its first write
-    r"|^ERR (Error compiling script|Function not found|Number of keys can't)"
-)
-"""The errors of a script that was rolled back or did not start. A script can return any other after it has written."""
 
 
 def typed_error(reply: ResponseError, argv: Sequence[bytes] = ()) -> ResponseError:
@@ -106,8 +97,5 @@ def typed_error(reply: ResponseError, argv: Sequence[bytes] = ()) -> ResponseErr
     if reply.code == "EXECABORT" and reply.message.startswith(_DISCARDED + "REJECTED "):
         return RejectedError(reply.message.removeprefix(_DISCARDED))
     error = _CLASSES[reply.code](str(reply)) if reply.code in _CLASSES else reply
-    if reply.code == UnknownOutcomeError.code:  # among the replies of a transaction
-        error.definite = False
-    elif argv and argv[0].upper() in _WRITING_SCRIPTS:
-        error.definite = _SCRIPT_WITHOUT_EFFECT.search(str(reply)) is not None
+    error.definite &= is_definite(reply, argv)
     return error

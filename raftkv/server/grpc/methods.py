@@ -59,8 +59,8 @@ async def _execute(connection: LocalConnection, request: kv_pb2.ExecuteRequest) 
     def respond(values: list[Any]) -> kv_pb2.ExecuteResponse:
         response = kv_pb2.ExecuteResponse()
         try:
-            for value in values:
-                replies.fill(response.replies.add(), value)
+            for argv, value in zip(commands, values, strict=True):
+                replies.fill(response.replies.add(), value, argv=argv)
         except replies.TooDeepError:
             raise http_api.too_large(f"a reply has more than {replies.DEPTH_MAX} levels", writes=writes) from None
         return response

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
-from raftkv.errors import PartialError, UnknownOutcomeError
+from raftkv.errors import is_definite
 from raftkv.grpc import kv_pb2
 from raftkv.protocol import typed
 from raftkv.protocol.decoder import ResponseError
 
 DEPTH_MAX: Final = 30
 """Protobuf parsers accept 100 nested messages, and each level of a map takes three."""
-_INDEFINITE: Final = frozenset({UnknownOutcomeError.code, PartialError.code})
 
 
 class TooDeepError(Exception):
     """A reply is nested more deeply than clients can parse."""
 
 
-def fill(message: kv_pb2.Reply, reply: typed.Value, depth: int = 0) -> None:
-    """Store a reply in an empty message. Filling it in place avoids a copy at each level. Raises TooDeepError."""
+def fill(message: kv_pb2.Reply, reply: typed.Value, depth: int = 0, argv: Sequence[bytes] = ()) -> None:
+    """Store the reply to ``argv`` in an empty message, which avoids a copy at each level. Raises TooDeepError."""
     if depth > DEPTH_MAX:
         raise TooDeepError
     match reply:
@@ -40,7 +40,7 @@ def fill(message: kv_pb2.Reply, reply: typed.Value, depth: int = 0) -> None:
         case typed.ErrorText():
             error = ResponseError(reply)
             message.error.code, message.error.message = error.code, error.message
-            message.error.definite = error.code not in _INDEFINITE
+            message.error.definite = is_definite(error, argv)
         case typed.Map():
             message.map.SetInParent()
             for key, value in reply.pairs:

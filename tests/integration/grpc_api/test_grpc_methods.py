@@ -46,6 +46,12 @@ def test_set_takes_a_condition_and_a_ttl(db, node):
     assert failure(db.set, b"k", b"4", ttl_ms=2**64 - 1) == ("INVALID_ARGUMENT", "ERR", True)
 
 
+def test_the_error_of_a_script_is_definite_only_if_it_has_changed_nothing(db):
+    scripts = [[b"EVAL", b"redis.call('INCR', 'n') " + end, b"0"] for end in (b"error('x')", b"redis.call('INFO')")]
+    failed, refused, count = db.execute(*scripts, "GET n").replies
+    assert (failed.error.definite, refused.error.definite, count.blob) == (False, True, b"1")
+
+
 def test_execute_keeps_the_type_of_each_reply(db):
     lua = [b"EVAL", b"redis.setresp(3); return {true, {big_number='123456789012345678901234'}}", b"0"]
     commands = "HSET h a 1", "HGETALL h", "GET h", "ZINCRBY z 1.5 m", "GET x", "SET x y", "SMEMBERS s", "NOSUCH", lua
