@@ -224,7 +224,8 @@ class State:
             chunk = self._compile(program.code, b"@user_script" if program.function is None else b"@user_function")
             if isinstance(chunk, tuple):
                 raise CommandError(chunk[1].decode("utf-8", "surrogateescape"))
-            if len(self._compiled) >= _COMPILED_MAX or self._compiled_bytes + len(program.code) > CACHED_CODE_BYTES_MAX:
+            bytes_max = CACHED_CODE_BYTES_MAX * (4 if self.limits.shared_kib > _SMALL_SHARED_KIB else 1)
+            if len(self._compiled) >= _COMPILED_MAX or self._compiled_bytes + len(program.code) > bytes_max:
                 self.forget_chunks()
             self._compiled[key] = chunk
             self._compiled_bytes += len(program.code)

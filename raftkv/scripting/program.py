@@ -26,8 +26,8 @@ The cost is in steps per call, per argument, per item of the reply, and per entr
 Declaration = tuple[bytes, list[bytes], bytes | None]
 """The name, flags and description of a library function."""
 
-CACHED_CODE_BYTES_MAX: Final = 16 << 20
-"""The total source code in a cache of compiled programs. No cache counts against ``maxmemory``."""
+CACHED_CODE_BYTES_MAX: Final = 4 << 20
+"""The total source code in a cache of compiled programs. Lua's is larger if the RAM allows. No cache counts against ``maxmemory``."""
 SEED: Final = b"\0SEED"
 """A pseudo-command that returns the seed of ``math.random``."""
 

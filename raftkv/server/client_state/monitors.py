@@ -60,8 +60,8 @@ class Monitors:
     def _show(self, database: int, source: str, argv: Argv) -> None:
         if not _is_hidden(argv):
             seconds, microseconds = divmod(self._clock.wall_ms() * 1000, 1_000_000)
-            words = " ".join(map(quote, redacted(argv))).encode()
-            line = b"+%d.%06d [%d %b] %b\r\n" % (seconds, microseconds, database, source.encode(), words)
+            head = f"+{seconds}.{microseconds:06d} [{database} {source}]"
+            line = " ".join([head, *map(quote, redacted(argv))]).encode() + b"\r\n"
             for client in list(self.clients.values()):
                 client.push(line)
 

@@ -450,7 +450,7 @@ class Dispatcher:
             if self.replies:  # a rejected session request must not overtake earlier ones
                 return 0
             node.access.record_denial(self.client, error)
-            result = error
+            result = error.with_traceback(None)  # a cycle would keep the arguments until the next collection
         except Exception as error:
             if self.replies:  # the error reply would overtake the replies to earlier requests
                 raise
@@ -469,7 +469,7 @@ class Dispatcher:
         try:
             value: Reply = await result
         except RaftKVError as error:
-            value = error
+            value = error.with_traceback(None)
         except Exception as error:  # noqa: BLE001 -- ends this connection only
             value = self.connection.command_failed(error)
         self.connection.task = None

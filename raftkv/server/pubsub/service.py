@@ -24,7 +24,9 @@ _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
 _SUBSCRIPTION_BYTES: Final = 400
 
 
-def _size_of(names: Iterable[bytes]) -> int:
+def _size_of(kind: SubscriptionType, names: Iterable[bytes]) -> int:
+    if kind == PATTERN:  # each part between stars is a compiled expression
+        return sum(_SUBSCRIPTION_BYTES * (2 + name.count(b"*")) + 16 * len(name) for name in names)
     return sum(_SUBSCRIPTION_BYTES + len(name) for name in names)
 
 
@@ -80,7 +82,7 @@ class PubSub(Component):
         """
         if self._is_retired:
             raise CommandError("this shard was removed, and gets no messages; subscribe on another", code="CLUSTERDOWN")
-        added = _size_of(name for name in names if name not in client.subscribed(kind))
+        added = _size_of(kind, (name for name in names if name not in client.subscribed(kind)))
         if added and self._subscription_bytes + added > self._bytes_max:
             raise LimitError(
                 f"the subscriptions on this node would exceed {self._bytes_max} bytes, the most that its RAM can hold. Use "
@@ -98,7 +100,7 @@ class PubSub(Component):
         acked = asyncio.Event()
         wanted = Counter({(kind, name): 1 for name in names if name not in client.subscribed(kind)})
         self._unconfirmed += wanted
-        self._subscription_bytes += (size := _size_of(names))
+        self._subscription_bytes += (size := _size_of(kind, names))
         self.peers.announce(self._counts(wanted), acked.set)
         try:
             await acked.wait()
@@ -127,7 +129,7 @@ class PubSub(Component):
                 own[name] = None
                 changed.append(name)
             replies.append(_confirmation(client, _VERBS[kind], kind, name))
-        self._subscription_bytes += _size_of(changed)
+        self._subscription_bytes += _size_of(kind, changed)
         self._announce(kind, changed)
         return Raw(b"".join(replies))
 
@@ -173,7 +175,7 @@ class PubSub(Component):
     def _leave(self, kind: SubscriptionType, name: bytes, client: Client) -> None:
         clients = self._subscribers.by_type[kind][name]
         del clients[client.id]
-        self._subscription_bytes -= _size_of((name,))
+        self._subscription_bytes -= _size_of(kind, (name,))
         if not clients:
             self._subscribers.drop(kind, name)
 

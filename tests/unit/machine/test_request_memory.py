@@ -244,7 +244,7 @@ def padded(number):
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_loaded_scripts_and_functions_share_a_limit(restarts):
-    node = limited(library("lib", f=padded(0)))
+    node = limited(library("padded", f=padded(0)))
     name = node.write(["SCRIPT", "LOAD", padded(1)])
     node.write(["SCRIPT", "LOAD", padded(2)])
     if restarts:
@@ -272,6 +272,6 @@ def test_long_watched_keys_evict_the_oldest_also_after_a_restart():
 
 
 def test_a_read_of_the_past_has_the_same_budget():
-    node = limited("HISTORY.KEEP k", "SADD k a")
-    read = ["HISTORY.AT", "INDEX", node.machine.index, "SRANDMEMBER", "k", -100_000]
+    node = limited("HISTORY.KEEP k", ["RPUSH", "k", *range(900)])
+    read = ["HISTORY.AT", "INDEX", node.machine.index, "SORT_RO", "k", *["GET", "#"] * 100]
     assert error_of(node.read(read)).startswith("OOM this request")

@@ -30,7 +30,7 @@ USES: dict[str, Callable[[Replica, bytes], object]] = {
 @pytest.mark.parametrize("use", USES)
 def test_long_words_are_not_kept(monkeypatch: pytest.MonkeyPatch, use: str) -> None:
     for module in runtime, engine:
-        monkeypatch.setattr(module, "CACHED_CODE_BYTES_MAX", 1 << 20)
+        monkeypatch.setattr(module, "CACHED_CODE_BYTES_MAX", 1 << 18)
     replica = Replica(LATEST)
     replica.eval("return 1")
     tracemalloc.start()
