@@ -97,6 +97,10 @@ def _small_elements() -> Request:
     return [*(["SADD", key, *members] for key in _each("c:{}", 600)), *_lines(*_each("SADD c:{} new", 600))]
 
 
+def _long_names() -> list[str]:
+    return _each("{}" + "x" * 200_000, 600)
+
+
 def _large_writes(size: int, count: int) -> Request:
     return [["SET", "{large}", Random(size).randbytes(size)]] * count  # noqa: S311 -- data that does not compress
 
@@ -167,6 +171,12 @@ FEATURE_REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "script fills its heap": lambda: [["EVAL", _TAKE + "local t = {} for i = 1, 1e7 do t[i] = {i} end", "1", "s:1"]],
     "script publishes": lambda: [["EVAL", _TAKE + _PUBLISH, "1", "s:2"]],
     "script pushes and pops": lambda: [["EVAL", _PUSH_AND_POP, "1", "ids"]],
+    "script has object keys": lambda: [["EVAL", _TAKE + "local t = {} for i = 1, 1e7 do t[{}] = i end", "1", "s:3"]],
+    "writes into a new index": lambda: _lines(_index("i", "h:"), *_each("HINCRBY h:{} n 1")),
+    "cached scripts": lambda: [["eval", f"return #'{name}'", "0"] for name in _long_names()],
+    "loaded scripts": lambda: [*(["SCRIPT", "LOAD", f"--{name}"] for name in _long_names()), ["SCRIPT", "FLUSH"]],
+    "watched keys": lambda: [step for name in _long_names() for step in (["WATCH", name], ["UNWATCH"])],
+    "tracked keys": lambda: [["CLIENT", "TRACKING", "ON"], *(["GET", name] for name in _long_names())],
     "long list": lambda: [*[["RPUSH", "long", *["ab"] * 10_000]] * 150, *_lines("SORT long ALPHA", "SAVE", "DEL long")],
     "snapshot": lambda: _lines("SAVE"),
 }
@@ -204,7 +214,7 @@ def _cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def _check_peaks(target: Target, name: str) -> None:
+def check_peaks(target: Target, name: str) -> None:
     """Mapped files do not count, because the kernel drops them before it kills a process."""
     if any(len(shard.running) < len(shard.members) for shard in target.cluster.shards):
         raise CheckError("a node has died", f"after {name!r}\n{target.logs()}")
@@ -237,7 +247,7 @@ def _is_refusal(reply: Value) -> bool:
 
 def _run_stage(target: Target, connection: Connection, stage: Request, name: str) -> None:
     """Send a transaction or a pipeline, and check that what is refused changes nothing."""
-    for script in {command[1] for command in stage if command[0] in {"EVAL", "EVAL_RO"}}:
+    for script in {command[1] for command in stage if command[0] in {"EVAL", "EVAL_RO"}}:  # but not "eval"
         connection.call("SCRIPT", "LOAD", script)  # as in Redis, even a refused call would cache it
     before, spent = target.fingerprint(), [*map(_cpu_s, target.pids)]
     replies = _send(connection, stage)
@@ -292,13 +302,13 @@ def run(target: Target, names: Sequence[str], keys: int = _KEYS) -> None:
     check_equal("the data cannot be stored", [], errors[:1])
     for name in names:
         _request(target, name)
-        _check_peaks(target, name)  # a dead node would make the next line time out
+        check_peaks(target, name)  # a dead node would make the next line time out
         wait_until(lambda: not target.records_baseline(), "the baseline", TIMEOUT_S)
-        _check_peaks(target, name)
+        check_peaks(target, name)
     sizes = target.fingerprint().keys
     target.restart()
     check_equal("the restart changes the number of keys", sizes, target.fingerprint().keys)
-    _check_peaks(target, "the restart")
+    check_peaks(target, "the restart")
 
 
 def _target_of(seed: int, directory: Path) -> Target:

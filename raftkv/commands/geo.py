@@ -133,6 +133,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
 )
 def geopos(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
+    ctx.require_elements(len(argv), 2 * PAIR_BYTES)
     scores = map(zset.score, argv[2:])
     return [NIL_ARRAY if score is None else list(map(Coordinate, decode_score(score))) for score in scores]
 

@@ -7,8 +7,9 @@ from typing import Final
 
 from raftkv.commands import atomicity
 from raftkv.commands.registry import TABLE, Argv, Command, Context, lookup
+from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
 from raftkv.commands.traits import Removes, always, never
-from raftkv.errors import CommandError, InternalError, RaftKVError, RefusedError, UnknownOutcomeError
+from raftkv.errors import CommandError, InternalError, LimitError, RaftKVError, RefusedError, UnknownOutcomeError
 from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
@@ -134,6 +135,11 @@ class EventualRunner(Runner):
 
     def call(self, context: Context, argv: Argv) -> Reply:
         """Run a command. An exception propagates, so that it aborts a calling script as a whole."""
+        if len(argv) > UNCHECKED_ELEMENTS_MAX and argv[0] not in self._reads:
+            try:
+                context.require_elements(len(argv), 2 * PAIR_BYTES)  # for the operations and their timestamps
+            except LimitError as error:
+                return error.with_traceback(None)
         if self._store.views[context.db_index].quarantined:
             return self._run_with_quarantine(context, argv)
         if argv[0] in self._simple_reads:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.config import Settings
+from raftkv.errors import LimitError
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied, Replicator
@@ -45,6 +46,10 @@ from raftkv.util.clock import Clock
 
 if TYPE_CHECKING:
     from raftkv.server.eventual import EventualDatabases
+
+COSTLY_ARGUMENTS_MAX: Final = 4096
+_COSTLY_PER_ARGUMENT: Final = frozenset({"CLIENT TRACKING", "COMMAND DOCS", "COMMAND INFO", "CONFIG GET"})
+"""With as many arguments as fit into a request, these would take gigabytes or minutes."""
 
 
 class Node(Protocol):
@@ -197,6 +202,8 @@ class ServerContext:
 
     def run(self, command: Command, argv: Argv) -> Any:
         """Run a server command and record it in the audit log. Return its reply, or an awaitable of the reply."""
+        if len(argv) > COSTLY_ARGUMENTS_MAX and command.full_name in _COSTLY_PER_ARGUMENT:
+            raise LimitError(f"{command.full_name} takes at most {COSTLY_ARGUMENTS_MAX} arguments; send several calls")
         return self.node.access.audit_log.run(self.client, command, argv, lambda: command.function(self, argv))
 
     def resolve_database(self, database: bytes) -> bytes:

@@ -108,6 +108,7 @@ def _parse_get(ctx: Context, argv: Argv) -> tuple[dict[str, bytes], list[bytes]]
 def json_get(ctx: Context, argv: Argv) -> Reply:
     work = WorkBudget(JSON_COMMAND, ctx)
     layout, args = _parse_get(ctx, argv)
+    ctx.require_elements(len(args), 10 * ELEMENT_BYTES)
     paths = parse_paths(args, work, ctx.version)
     document = ctx.db.typed(argv[1], Document)
     if document is None:

@@ -163,7 +163,9 @@ def command_info(_context: object, argv: Argv) -> Reply:
     if len(argv) == 2:
         return [info_entry(command) for command in all_commands()]
     found = [find(name) for name in argv[2:]]
-    return [None if command is None else info_entry(command) for command in found]
+    distinct = {command.full_name: command for command in found if command is not None}
+    entries = {name: info_entry(command) for name, command in distinct.items()}
+    return [None if command is None else entries[command.full_name] for command in found]
 
 
 @_introspection_command(
@@ -216,7 +218,7 @@ def docs_entry(declared: Command) -> dict[bytes, Reply]:
     complexity="O(N) with N the number of commands requested",
 )
 def command_docs(_context: object, argv: Argv) -> Reply:
-    found = [find(name) for name in argv[2:]] if len(argv) > 2 else all_commands()
+    found = map(find, dict.fromkeys(argv[2:])) if len(argv) > 2 else all_commands()
     return {command.wire_name.encode(): docs_entry(command) for command in found if command is not None}
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
 
 import pytest
 import redis
@@ -182,6 +183,25 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
             session.set("out", bytes(8 * resources.MIB))
         assert (session.incr("n"), db.exists("out")) == (3, 0)
         assert db.eval("for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end return 1", 600, *keys) == 1
+
+
+def test_other_routes_and_client_state_stay_within_the_memory(make_target):
+    (port,) = free_ports(1)
+    target = make_target(maxmemory_policy="noeviction", eventual=1, api_listen=f"127.0.0.1:{port}")
+    target.start()
+    address, names = target.cluster.shards[0].ports[0], [b"%d" % number + bytes(200_000) for number in range(700)]
+    with redis.Redis(port=address, db=1) as eventual, target.connect() as subscriber, target.connect() as watcher:
+        watcher.call("SET", "k", "v")
+        with pytest.raises(redis.OutOfMemoryError, match="this request needs"):
+            eventual.sadd("wide", *range(250_000))
+        with closing(HTTPConnection("127.0.0.1", port, timeout=120)) as web:
+            web.request("POST", "/json/k", '{"ttl": 60.0, "value": [' + "{}," * 2_000_000 + "0]}")
+            assert web.getresponse().status == 507
+        assert (watcher.call("GET", "k"), eventual.exists("wide")) == (b"v", 0)
+        assert [subscriber.call("SUBSCRIBE", name) for name in names][-1].startswith("OOM the subscriptions")
+        with pytest.raises(ConnectionError):
+            [watcher.call("WATCH", name) for name in names]
+    resources.check_peaks(target, "all")
 
 
 def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader(make_cluster):

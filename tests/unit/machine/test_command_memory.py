@@ -103,6 +103,8 @@ def compressed_zeros(repeats):
         ["XCLAIM", "x", "g", "c", 0, *["2-0"] * 100, "FORCE"],
         ["XRANGE", "x", "-", "+"],
         ["HMGET", 0, *["f"] * 20_000],
+        ["GEOPOS", "g", *["m"] * 20_000],
+        ["JSON.GET", "j", *["$[0]"] * 20_000],
         ["JSON.MGET", *["long"] * 100, "$"],
         ["FT.AGGREGATE", "i", "*", "APPLY", f"upper('{'x' * 6000}')", "AS", "text"],
     ],

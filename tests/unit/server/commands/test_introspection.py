@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.commands.registry import TABLE, all_commands
+from raftkv.commands.registry import TABLE, all_commands, lookup
 from raftkv.config import Secret
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import SetReply
 from raftkv.server.commands.introspection import find, is_container, with_subcommands
 from raftkv.server.commands.syntax import parse_syntax
+from raftkv.server.context import ServerContext
 
 
 def test_info_of_get_is_that_of_redis(server):
@@ -221,3 +222,10 @@ class TestAcl:
         assert b"client|list" in connection
         assert b"client" not in connection
         assert all(server.line("ACL CAT " + category.decode()) for category in categories)
+
+
+@pytest.mark.parametrize("name", ["COMMAND INFO", "COMMAND DOCS", "CONFIG GET", "CLIENT TRACKING"])
+def test_thousands_of_costly_arguments_are_refused(name):
+    argv = name.encode().split() + [b"get"] * 5000
+    with pytest.raises(CommandError, match="at most 4096 arguments"):
+        ServerContext(None, None).run(lookup(argv), argv)
