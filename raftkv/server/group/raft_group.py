@@ -40,7 +40,7 @@ from raftkv.server.reads import Readers, ReplyPacer
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
 from raftkv.server.shards import Memory, ShardService
-from raftkv.server.telemetry import Progress
+from raftkv.server.telemetry import Progress, read_process_usage
 from raftkv.server.tier import TierService, TierSwitch
 from raftkv.server.tracking import Tracking
 from raftkv.server.vectors import VectorIndexer
@@ -303,7 +303,8 @@ class RaftGroup(Component):
         )
 
     def _share_spare_ram(self) -> None:
-        """Size the local tables that clients can fill outside ``maxmemory``."""
+        """Measure the process, and size the local tables that clients can fill outside ``maxmemory``."""
+        self.memory.resident_bytes = read_process_usage().rss_bytes
         self._process.clients.tracking_bytes_max = share = self.memory.spare_bytes // TABLE_SHARE
         self.pubsub.limit_memory(2 * share, self.raft.links.unsent_bytes)
 

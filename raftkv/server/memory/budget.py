@@ -61,6 +61,7 @@ PROCESS_BYTES: Final = 128 * 1024 * 1024
 """The approximate memory overhead of a busy node, besides its data."""
 REQUEST_BYTES_MIN: Final = 16 * 1024 * 1024
 """What a request may use beyond ``maxmemory``, however little RAM is left."""
+SPARE_STEPS: Final = 64
 TIER_BURST_SHARE: Final = 4
 """Under tiering, the entries in flight may add this fraction of the machine's memory, or ``maxmemory`` if that is more.
 Values are spilled after each entry, so this ceiling only keeps a single entry from exhausting the machine.
@@ -114,6 +115,8 @@ class MemoryBudget:
         self.engine_bytes = 0
         self.is_disk_full = False
         """The disk tier, the memory of its engine, and whether it refuses writes. :mod:`raftkv.server.tier` sets them."""
+        self.resident_bytes = 0
+        """The last measured size of the process."""
         self.cursor_bytes = 0
         """The memory of the cursors of queries (:mod:`raftkv.server.memory.cursors`)."""
         self.spillable_bytes = 0
@@ -247,9 +250,13 @@ class MemoryBudget:
 
     @property
     def spare_bytes(self) -> int:
-        """The RAM that one request may use beyond ``maxmemory`` (:mod:`raftkv.commands.request_memory`)."""
+        """The RAM that one request may use beyond ``maxmemory`` (:mod:`raftkv.commands.request_memory`).
+
+        It shrinks by whatever else the process holds, so that the limits which follow from it do not add up.
+        """
         limit = self.tier_limit or self.limit
-        excess = max(self.pinned - limit, 0) // REQUEST_BYTES_MIN * REQUEST_BYTES_MIN  # so that it seldom changes
+        excess = max(self.pinned - limit, 0) + max(self.resident_bytes - self.used - PROCESS_BYTES, 0)
+        excess -= excess % max(self.available // SPARE_STEPS, REQUEST_BYTES_MIN)  # so that it seldom changes
         return max(self.available - limit - excess - PROCESS_BYTES, self.available // REQUEST_SHARE, REQUEST_BYTES_MIN)
 
     @property

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from chaos.fuzz.indexes import advance_builds, contents, restart_builds
 from chaos.tier import MemoryEngine
 from raftkv.commands.search import lookup
+from raftkv.config import Settings
 from raftkv.errors import module_error
 from raftkv.history import state
 from raftkv.machine.components import control_group
+from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import MEMORY, settings_group
 from raftkv.machine.transactions import DISCARDED
+from raftkv.server.memory import MemoryBudget
 from raftkv.store import index_builds
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.dump import dump
@@ -171,3 +176,10 @@ def test_a_query_hides_only_a_bounded_amount_of_expired_fields(monkeypatch, sett
     pair = Pair(**settings)
     pair.run(CREATE, *(f"HSETEX {n} PX 50 FIELDS 1 t word" for n in range(DOCUMENTS)))
     assert [code(pair.run(COUNT)) for _ in range(2)] == [expected, None]
+
+
+@pytest.mark.parametrize(("resident", "spare"), [(0, 448), (140, 448), (330, 256), (1000, 128)])
+def test_what_else_the_process_holds_comes_out_of_the_spare_ram(resident, spare):
+    budget = MemoryBudget(Settings(maxmemory=448 << 20), StateMachine(), dict, 1 << 30, Random(0))
+    budget.resident_bytes = resident << 20
+    assert budget.spare_bytes == spare << 20
