@@ -79,6 +79,10 @@ class RefusedError(CommandError):
     """
 
 
+SESSIONS_FULL: Final = "other large replies take the memory that sessions have, so nothing was changed; try again"
+"""The end of a refusal that the session stores. The Python client sends such a command again, as a new request."""
+
+
 class LimitError(RefusedError):
     """A command has met a limit of raftkv's own, or a key on another shard. A script cannot catch this and go on."""
 

@@ -55,6 +55,7 @@ from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
+    SESSIONS_FULL,
     AuthError,
     BusyError,
     NodeStoppedError,
@@ -418,7 +419,7 @@ class Policy:
         if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
             pending = keep_key_order(chunk, moved)
         if outcome.error is None:
-            return pending
+            return pending or (_crowded_out(chunk, budget) if isinstance(chunk[-1].reply, ResponseError) else [])
         if budget.left_s() < BACKOFF_S_MIN:  # a timer may fire a little early
             budget.earlier_error = budget.earlier_error or budget.last_error
         budget.last_error = outcome.error
@@ -713,6 +714,20 @@ def _nearest_for(nearest: Nearest, shard: Shard, chunk: Sequence[Request], budge
     if budget.last_error is None and all(request.kind is RequestKind.READ for request in chunk):
         return nearest.pick(shard, chunk)
     return None
+
+
+def _crowded_out(chunk: Sequence[Request], budget: RetryBudget) -> list[Request]:
+    """Return the last requests as new ones, if there was no room for their replies. Others would be reordered."""
+    again: list[Request] = []
+    for request in reversed(chunk):
+        reply = request.reply
+        if request.session is None or not (isinstance(reply, ResponseError) and reply.message.endswith(SESSIONS_FULL)):
+            break
+        budget.last_error = reply
+        again.append(_start_over(request))
+    if 0 < len(again) < len(chunk):
+        budget.renew()
+    return again[::-1]
 
 
 def _start_over(request: Request) -> Request:

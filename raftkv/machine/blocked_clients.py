@@ -26,6 +26,10 @@ deliveries, with LEAVE or a later ASK. Putting an element back aborts the move.
 From cluster version 10, commands that need not wait run in batches (:mod:`raftkv.machine.pop_batches`). A batch has a client
 ID and a sequence number like one command, and is delivered or undone as a whole, apart from the rows that RECALL lists.
 
+Every replica keeps a reply until its origin confirms the delivery. Under ``maxmemory``, an origin with too many bytes of
+those has its commands *delayed*: instead of running or being served, they leave the queues and do not time out. They run,
+oldest first, as the origin confirms. The limit is per origin, so that an unreachable node delays only its own clients.
+
 In a log entry this is a group of kind WAITING. Its first command is one of these. ASK is followed by the blocking command,
 and TRY by the commands of its distinct rows:
 
@@ -45,6 +49,7 @@ and TRY by the commands of its distinct rows:
 from __future__ import annotations
 
 import heapq
+import sys
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -53,15 +58,16 @@ from operator import attrgetter
 from typing import Final, Protocol, TypeAlias
 
 import msgspec
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Blocking, Context, lookup
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import SESSION_ID_BYTES, WAITING, Group, SessionRequest
 from raftkv.machine.pop_batches import ROWS_MAX, EqualRows, decode_outcome, decode_rows, run_batch, undo_steps
 from raftkv.machine.runner import Runner
-from raftkv.machine.sessions import Sessions
+from raftkv.machine.sessions import Sessions, reply_pair
 from raftkv.machine.shards.guard import SlotError
+from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.rules import versioned
@@ -80,6 +86,13 @@ ORIGIN_BYTES_MAX: Final = 64
 DIGITS_MAX: Final = 20
 HEAP_SLACK: Final = 64
 """Stale items tolerated in the heap of timeouts, beyond twice the live ones, before it is rebuilt."""
+ORIGIN_SHARE: Final = 12
+"""The unconfirmed replies of one origin may take this fraction of the spare RAM, plus one reply."""
+UNCOUNTED_BYTES: Final = 1024
+"""Replies up to this size do not count. ``maxclients`` bounds their sum."""
+DELAYED: Final = -1
+FROM_REPLY: Final = b"FROM-REPLY"
+_BIN32_BYTES_MIN: Final = 1 << 16
 
 
 class UnblockedError(CommandError):
@@ -125,9 +138,11 @@ class BlockedCommand:
     reply: tuple[bytes, bytes] | None = None
     """The reply in RESP2 and RESP3, or None while the command is blocked. For a batch, its packed outcome and nothing."""
     reply_index: int = 0
-    """The index of the entry that gave this attempt its reply."""
+    """The index of the entry that gave this attempt its reply. Until then 0, or DELAYED."""
     undo: list[Argv] = field(default_factory=list)
-    """The commands that put back the elements that this command took. The first argument of each is its only key."""
+    """The commands that put back the elements that this command took. The first argument of each is its only key.
+    To save a copy of large elements, it can instead be one item: FROM_REPLY and the command that ran.
+    """
     retried: bool = False
     """Whether the client's node has retried the request, and so gets the reply by applying the log itself."""
 
@@ -136,6 +151,21 @@ class BlockedCommand:
         """Whether this is the record of a pop batch."""
         return self.argv[:1] == [TRY]
 
+    @property
+    def counted_bytes(self) -> int:
+        """What the reply counts towards the limit of its origin."""
+        if self.reply is None or len(self.reply[0]) <= UNCOUNTED_BYTES:
+            return 0
+        resp2, resp3 = self.reply
+        return len(resp2) + (0 if resp3 == resp2 else len(resp3))
+
+    def undo_commands(self) -> list[Argv]:
+        """Return the commands that undo a single command."""
+        if self.reply is None or not self.undo or self.undo[0][0] != FROM_REPLY:
+            return self.undo
+        argv = self.undo[0][1:]
+        return _blocking(argv).undo(argv, ReplyParser().feed(self.reply[0])[0])
+
     def batch_undo(self, rows: Container[int] = range(ROWS_MAX)) -> list[list[Argv]]:
         """Return the commands that undo each pop in ``rows`` of a batch, newest pop first."""
         assert self.reply is not None
@@ -143,8 +173,23 @@ class BlockedCommand:
 
     def may_return_to(self, slots: range) -> bool:
         """Return whether undoing the command would change a key in one of ``slots``."""
-        pops = self.batch_undo() if self.is_batch else [self.undo]
+        pops = self.batch_undo() if self.is_batch else [self.undo_commands()]
         return any(key_slot(argv[1]) in slots for undo in pops for argv in undo)
+
+    def checksum(self) -> int:
+        """Return the hash of :meth:`packed` in MessagePack, without copying a large reply."""
+        row = self.packed()
+        if self.reply is None or len(self.reply[0]) < _BIN32_BYTES_MIN:
+            return xxh3_64_intdigest(encode_msgpack(row))
+        hasher = xxh3_64(b"\x9c%b\x92" % encode_msgpack(row[:8])[1:])  # the headers of arrays of 12 and 2
+        for part in self.reply:
+            if len(part) < _BIN32_BYTES_MIN:
+                hasher.update(encode_msgpack(part))
+            else:
+                hasher.update(b"\xc6" + len(part).to_bytes(4, "big"))
+                hasher.update(part)
+        hasher.update(encode_msgpack(row[9:])[1:])
+        return hasher.intdigest()
 
     def packed(self) -> PackedCommand:
         """Serialize the command for a snapshot."""
@@ -177,7 +222,7 @@ def unpacked(row: PackedCommand) -> BlockedCommand:
         argv,
         deadline_ms,
         None if run is None else SessionRequest(*run),
-        answer,
+        answer and reply_pair(*answer),
         reply_index,
         undo,
         retried,
@@ -233,6 +278,11 @@ class BlockedClients:
         """A heap of timeouts. It may hold stale items for commands that already have a reply."""
         self._wake_ms: dict[tuple[int, bytes], int] = {}
         """For each key, a lower bound on when time alone makes it ready. Replicas may hold different bounds."""
+        self.origin_bytes_max = 0
+        """The limit on each item of :attr:`unconfirmed_bytes`, or 0 for none."""
+        self.unconfirmed_bytes: dict[bytes, int] = {}
+        self._delayed: dict[bytes, list[tuple[tuple[int, int], int]]] = {}
+        """For each origin, a heap of its delayed commands as (since, client). It may hold stale items."""
         runner.serve_blocked = None
 
     def __len__(self) -> int:
@@ -245,6 +295,12 @@ class BlockedClients:
 
         For a request to block or a batch, return the index of the log entry. Otherwise return the number of clients affected.
         """
+        result = self._apply(context, commands, ordinal)
+        if self._delayed:
+            self._run_delayed(context)
+        return result
+
+    def _apply(self, context: Context, commands: Sequence[Argv], ordinal: int) -> int:
         name, origin, *args = commands[0]
         if name == ASK:
             self._apply_ask(context, origin, args, commands[1], ordinal)
@@ -282,7 +338,7 @@ class BlockedClients:
                 self._resend_reply(known)
             return  # otherwise it is still blocked, or this is a late copy of a finished command
         if known is not None:
-            self._remove(known, delivered=True)  # its client has moved on
+            self._confirm(context, known)  # its client has moved on
         run = _run_of(args)
         resolve = _blocking(argv).resolve
         if resolve is not None:
@@ -291,15 +347,30 @@ class BlockedClients:
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
         if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
-            reply = self._run_for(context, blocked, argv)
-            if reply is None or reply is NIL_ARRAY:
-                self._enqueue(blocked)
-                if _blocking(argv).wakes_by_time(argv):
-                    for key in _keys_of(blocked):  # serving a key schedules its wake-up
-                        self._ready[blocked.database, key] = None
+            if self.unconfirmed_bytes and self.room(origin) <= 0:
+                self._set_delayed(blocked, is_delayed=True)
             else:
-                self._complete(blocked, reply, argv)
+                self._run_or_enqueue(context, blocked)
         self.serve(context)
+
+    def _run_or_enqueue(self, context: Context, blocked: BlockedCommand) -> None:
+        argv = blocked.argv
+        reply = self._run_for(context, blocked, argv)
+        if reply is None or reply is NIL_ARRAY:
+            self._enqueue(blocked)
+            if _blocking(argv).wakes_by_time(argv):
+                for key in _keys_of(blocked):  # serving a key schedules its wake-up
+                    self._ready[blocked.database, key] = None
+        else:
+            self._complete(blocked, reply, argv)
+
+    def _confirm(self, context: Context, blocked: BlockedCommand) -> None:
+        """Forget a command whose reply was delivered. Delayed commands get the room before its client's next one."""
+        self._remove(blocked, delivered=True)
+        if blocked.run is not None:
+            self._sessions.mark_sent(blocked.run.session, blocked.run.sequence)
+        if self._delayed:
+            self._run_delayed(context)
 
     def _apply_try(self, context: Context, origin: bytes, args: Argv, commands: Sequence[Argv], ordinal: int) -> None:
         client, sequence, proto, *numbers = map(int, args)
@@ -307,13 +378,13 @@ class BlockedClients:
         if known is not None:
             if sequence <= known.sequence:
                 return
-            self._remove(known, delivered=True)  # a node reuses the ID only after it has delivered that reply
+            self._confirm(context, known)  # a node reuses the ID only after it has delivered that reply
         rows: list[EqualRows] = []
         end = 0
         for size, count in zip(numbers[::2], numbers[1::2], strict=True):
             rows.append(([*commands[end : end + size]], count))
             end += size
-        reply = encode_msgpack(run_batch(self._runner, context, rows, proto)), b""
+        reply = encode_msgpack(run_batch(self._runner, context, rows, proto, self.room(origin))), b""
         since, argv = (context.index, ordinal), [TRY, encode_msgpack(rows)]
         batch = BlockedCommand(origin, client, sequence, since, context.db_index, argv, 0, None, reply, self.index)
         self._register(batch)
@@ -326,9 +397,9 @@ class BlockedClients:
             return 0
         pops, outcome = batch.batch_undo(rows), decode_outcome(batch.reply[0])
         outcome.dropped = sorted(rows.union(outcome.dropped))
-        self._toggle_checksum(batch)
+        self._count(batch, -1)
         batch.reply = encode_msgpack(outcome), b""
-        self._toggle_checksum(batch)
+        self._count(batch, 1)
         for undo in pops:
             self._runner.put_back(context, batch.database, undo)
         self.serve(context)
@@ -336,9 +407,9 @@ class BlockedClients:
         return 1
 
     def _resend_reply(self, blocked: BlockedCommand) -> None:
-        self._toggle_checksum(blocked)
+        self._count(blocked, -1)
         blocked.retried = True
-        self._toggle_checksum(blocked)
+        self._count(blocked, 1)
         if self.listener is not None:
             self.listener.on_reply(blocked)
 
@@ -382,7 +453,9 @@ class BlockedClients:
         blocked = self.by_origin.get(origin, {}).get(client)
         if blocked is None:
             return 0
-        if self._remove(blocked, delivered=blocked.sequence <= sequence):
+        if blocked.sequence <= sequence:
+            self._confirm(context, blocked)
+        elif self._remove(blocked, delivered=False):
             self._undo(context, blocked)
             self.serve(context)
         return 1
@@ -443,7 +516,7 @@ class BlockedClients:
             for undo in blocked.batch_undo():
                 self._runner.put_back(context, blocked.database, undo)
             return
-        is_undone = self._runner.put_back(context, blocked.database, blocked.undo) and (
+        is_undone = self._runner.put_back(context, blocked.database, blocked.undo_commands()) and (
             bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
         )
         if blocked.run is not None:
@@ -485,6 +558,10 @@ class BlockedClients:
             return False
         if (argv := self._command_for(context, key, blocked, blocking, value)) is None:
             return False
+        if self.unconfirmed_bytes and all(self.room(attempt.origin) <= 0 for attempt in self._attempts_of(blocked)):
+            self._dequeue(blocked)
+            self._set_delayed(blocked, is_delayed=True)
+            return True
         reply = self._run_for(context, blocked, argv)
         if reply is None or reply is NIL_ARRAY:
             return False
@@ -542,16 +619,18 @@ class BlockedClients:
         blocking = None if argv is None else lookup(argv).blocking
         if argv is not None and blocking is not None and not isinstance(reply, CommandError):
             undo = blocking.undo(argv, reply)
-        encoded = encode(reply, 2), encode(reply, 3)
+        encoded = reply_pair(encode(reply, 2), encode(reply, 3))
+        if self.origin_bytes_max and argv is not None and undo and len(encoded[0]) > UNCOUNTED_BYTES:
+            undo = [[FROM_REPLY, *argv]]
         if blocked.run is not None:
             self._sessions.store_late_reply(blocked.run, encoded, self._keyspace.now_ms)
         for attempt in self._attempts_of(blocked):
             self._set_reply(attempt, encoded, undo)
 
     def _set_reply(self, blocked: BlockedCommand, reply: tuple[bytes, bytes], undo: list[Argv]) -> None:
-        self._toggle_checksum(blocked)
+        self._count(blocked, -1)
         blocked.reply, blocked.reply_index, blocked.argv, blocked.undo = reply, self.index, [], undo
-        self._toggle_checksum(blocked)
+        self._count(blocked, 1)
         if self.listener is not None:
             self.listener.on_reply(blocked)
 
@@ -561,6 +640,10 @@ class BlockedClients:
         for (number, _), queue in self._queues.items():
             if number == database:
                 found.update(queue)
+        for origin in self._delayed:
+            for blocked in self.by_origin.get(origin, {}).values():
+                if blocked.reply_index == DELAYED and blocked.database == database:
+                    found[blocked.since] = blocked
         for since in sorted(found):
             self._complete(found[since], UnblockedError(reason))
         self._ready = {db_key: None for db_key in self._ready if db_key[0] != database}
@@ -581,6 +664,43 @@ class BlockedClients:
         wake_ms = min(self._wake_ms.values())
         return wake_ms if timeout_ms is None else min(wake_ms, timeout_ms)
 
+    # ------------------------------------------------------------ unconfirmed replies
+    def room(self, origin: bytes) -> int:
+        """Return how many more bytes of replies an origin may get before it has to confirm some."""
+        return (self.origin_bytes_max or sys.maxsize) - self.unconfirmed_bytes.get(origin, 0)
+
+    def needs_confirmations(self, origin: bytes) -> bool:
+        """Return whether an origin should confirm its counted replies at once."""
+        return origin in self._delayed or 0 < self.origin_bytes_max < 2 * self.unconfirmed_bytes.get(origin, 0)
+
+    def _set_delayed(self, blocked: BlockedCommand, *, is_delayed: bool) -> None:
+        for attempt in self._attempts_of(blocked):
+            self._count(attempt, -1)
+            attempt.reply_index = DELAYED if is_delayed else 0
+            self._count(attempt, 1)
+
+    def _run_delayed(self, context: Context) -> None:
+        """Run the delayed commands of the origins that have room."""
+        before, has_run = context.db_index, False
+        rejoined: set[tuple[int, bytes]] = set()
+        for origin, heap in sorted(self._delayed.items()):
+            while heap and self.room(origin) > 0:
+                since, client = heapq.heappop(heap)
+                blocked = self.by_origin.get(origin, {}).get(client)
+                if blocked is not None and blocked.since == since and blocked.reply_index == DELAYED:
+                    self._set_delayed(blocked, is_delayed=False)
+                    context.db_index, has_run = blocked.database, True
+                    self._run_or_enqueue(context, blocked)
+                    if blocked.reply is None:
+                        rejoined.update((blocked.database, key) for key in _keys_of(blocked))
+            if not heap:
+                del self._delayed[origin]
+        for db_key in rejoined:  # they keep their places
+            self._queues[db_key] = OrderedDict(sorted(self._queues[db_key].items()))
+        context.db_index = before
+        if has_run:
+            self.serve(context)
+
     # ------------------------------------------------------------ moves between shards
     def redirect(self, slots: range) -> None:
         """End the waits for keys in ``slots`` with WRONGSHARD, oldest first."""
@@ -600,18 +720,23 @@ class BlockedClients:
         ]
 
     # ------------------------------------------------------------ bookkeeping
-    def _toggle_checksum(self, blocked: BlockedCommand) -> None:
-        """XOR the hash of ``blocked`` into the checksum of all blocking commands.
+    def _count(self, blocked: BlockedCommand, sign: int) -> None:
+        """Remove ``blocked`` from the checksum and the other derived state (-1), or add it (1).
 
-        Call this twice around each change to ``blocked``: first to remove the old hash, then to add the new one.
+        Call this twice around each change to ``blocked``.
         """
-        self.checksum ^= xxh3_64_intdigest(encode_msgpack(blocked.packed()))
+        self.checksum ^= blocked.checksum()
+        if blocked.reply is None:
+            if blocked.reply_index == DELAYED and sign > 0:
+                heapq.heappush(self._delayed.setdefault(blocked.origin, []), (blocked.since, blocked.client))
+        elif (size := blocked.counted_bytes) and (total := self.unconfirmed_bytes.pop(blocked.origin, 0) + sign * size):
+            self.unconfirmed_bytes[blocked.origin] = total
 
     def _register(self, blocked: BlockedCommand) -> None:
         self.by_origin.setdefault(blocked.origin, {})[blocked.client] = blocked
         if blocked.run is not None:
             self._attempts.setdefault((blocked.run.session, blocked.run.sequence), []).append(blocked)
-        self._toggle_checksum(blocked)
+        self._count(blocked, 1)
 
     def _unregister(self, blocked: BlockedCommand) -> None:
         clients = self.by_origin[blocked.origin]
@@ -623,7 +748,7 @@ class BlockedClients:
             attempts.remove(blocked)
             if not attempts:
                 del self._attempts[blocked.run.session, blocked.run.sequence]
-        self._toggle_checksum(blocked)
+        self._count(blocked, -1)
 
     def _attempts_of(self, blocked: BlockedCommand) -> list[BlockedCommand]:
         run = blocked.run
@@ -643,15 +768,17 @@ class BlockedClients:
                 self._dequeue(blocked)
         elif delivered:
             for attempt in others:
-                self._toggle_checksum(attempt)
+                self._count(attempt, -1)
                 attempt.run, attempt.undo = None, []
-                self._toggle_checksum(attempt)
+                self._count(attempt, 1)
             if others and blocked.run is not None:
                 del self._attempts[blocked.run.session, blocked.run.sequence]
         return blocked.reply is not None and not delivered and not others
 
     def _replace_in_queues(self, blocked: BlockedCommand) -> None:
         """Let ``blocked`` stand for its session request at the queue positions that another attempt has held."""
+        if blocked.reply_index == DELAYED:
+            return
         for key in _keys_of(blocked):
             self._queues[blocked.database, key][blocked.since] = blocked
         if blocked.deadline_ms:
@@ -723,7 +850,7 @@ class BlockedClients:
         for row in rows:
             blocked = unpacked(row)
             self._register(blocked)
-            if blocked.reply is None:
+            if blocked.reply is None and blocked.reply_index != DELAYED:
                 self._enqueue(blocked)
                 if _blocking(blocked.argv).wakes_by_time(blocked.argv):
                     self._wake_ms.update(dict.fromkeys(((blocked.database, key) for key in _keys_of(blocked)), 0))
@@ -886,7 +1013,7 @@ def check_packed(rows: Iterable[PackedCommand]) -> None:
             command.database >= DATABASES_MAX
             or (command.reply is None and not command.argv)
             or (command.argv and not (_has_outcome(command) if command.is_batch else _blocks(command.argv)))
-            or any(len(argv) < 2 for argv in command.undo)
+            or any(len(argv) < 2 or (argv[0] == FROM_REPLY and not _blocks(argv[1:])) for argv in command.undo)
         ):
             msg = f"snapshot is damaged: a client waits in database {command.database} for {command.argv[:2]!r}"
             raise InvariantError(msg)

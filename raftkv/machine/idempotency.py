@@ -24,10 +24,12 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command, slot_keys
 from raftkv.errors import BusyError, CommandError, InvariantError, ProtocolError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, Group
 from raftkv.machine.components import control_group
+from raftkv.machine.sessions import MEDIUM_REPLY_BYTES
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
@@ -52,6 +54,7 @@ the releases that replicas run.
 """
 DIGEST_BYTES: Final = 16
 _HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIII")
+_GROUP_START: Final = b"*7\r\n$%d\r\n%b\r\n" % (len(RECEIPTS), RECEIPTS)
 _UNRECORDED: Final = 0
 _NO_SLOT: Final = 1
 _FIRST_SLOT: Final = 2
@@ -102,6 +105,11 @@ def idempotent_group(
     )
 
 
+def is_idempotent(group: Group) -> bool:
+    """Return whether a control record comes from :func:`idempotent_group`."""
+    return group.data[: len(_GROUP_START)] == _GROUP_START
+
+
 class IdempotencyCache:
     """The results of transactions by idempotency key, oldest first. Implements :class:`raftkv.machine.components.Component`."""
 
@@ -135,9 +143,9 @@ class IdempotencyCache:
             return None
         now_ms = context.keyspace.now_ms
         self.make_space(parse_int(args[4], low=1), now_ms)
-        replies = self._transact(
-            context, Group(TXN, context.db_index, len(commands), args[5]), commands, REPLY_BYTES_MAX
-        )
+        memory = new_budget(context)
+        room = REPLY_BYTES_MAX if memory is None else min(max(memory.spare // 2, MEDIUM_REPLY_BYTES), REPLY_BYTES_MAX)
+        replies = self._transact(context, Group(TXN, context.db_index, len(commands), args[5]), commands, room)
         if isinstance(replies, CommandError):
             return replies  # refused as a whole: the next attempt may run
         encoded, size = _encoded(replies, proto)

@@ -22,9 +22,10 @@ import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish
-from raftkv.commands.request_memory import new_budget
+from raftkv.commands.request_memory import ELEMENT_BYTES
 from raftkv.errors import (
     HOUSEKEEPING,
+    SESSIONS_FULL,
     ApplyFailedError,
     ColdReadError,
     CommandError,
@@ -54,13 +55,13 @@ from raftkv.machine.batch import (
     groups,
     timestamp_of,
 )
-from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.machine.blocked_clients import ORIGIN_SHARE, BlockedClients
 from raftkv.machine.catalog import CATALOG, Catalog
 from raftkv.machine.components import Component, target_component
 from raftkv.machine.database_use import DATABASE_USE, DatabaseUseState
 from raftkv.machine.digest_verifier import DigestVerifier
 from raftkv.machine.expiry import Expiry
-from raftkv.machine.idempotency import RECEIPTS, IdempotencyCache
+from raftkv.machine.idempotency import RECEIPTS, IdempotencyCache, is_idempotent
 from raftkv.machine.lineage import LINEAGE, LineageState
 from raftkv.machine.memory import MEMORY, MemoryState
 from raftkv.machine.modes import check as modes_of
@@ -68,10 +69,20 @@ from raftkv.machine.modes import make_eventual
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.plugins import PLUGINS, Plugins
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
-from raftkv.machine.results import PerRequestResults, Requester, are_logged_as
-from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
+from raftkv.machine.results import SMALL_RESULT_BYTES, PerRequestResults, Requester, are_logged_as
+from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner, reply_too_large
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
-from raftkv.machine.sessions import DROPPED_REPLY, NOT_STORED, REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
+from raftkv.machine.sessions import (
+    DROPPED_REPLY,
+    FAST_REPLY_BYTES,
+    NOT_STORED,
+    REPLIES_MAX,
+    RESULT,
+    SESSIONS,
+    SessionControl,
+    Sessions,
+    reply_pair,
+)
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.remainder import Remainder
@@ -86,13 +97,13 @@ from raftkv.machine.users import USERS, Users
 from raftkv.machine.watches import ChangeListener, Watches
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, Reply
-from raftkv.protocol.sizes import SMALL, exceeds
+from raftkv.protocol.sizes import SMALL, exceeds, payload_bytes
 from raftkv.store.cold import BATCH_BYTES
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.extensions import extensions_of, sharding_veto
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, TIERING, TIMED_WAKEUPS, V1
+from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, REQUEST_BUDGET, TIERING, TIMED_WAKEUPS, V1
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
@@ -121,6 +132,29 @@ MissingDatabaseError.
 
 def _noop() -> None:
     return None
+
+
+def _as_temporary(error: CommandError, room: int) -> CommandError:
+    """Reword the refusal of a reply above ``room`` bytes, given that other replies take the room for the moment."""
+    cause = reply_too_large(room).message
+    return (
+        CommandError(error.message.replace(cause, SESSIONS_FULL), code=error.code) if cause in error.message else error
+    )
+
+
+def _reply_bytes(group: Group, result: GroupResult) -> int:
+    """Return the size of the result of a client's transaction or session request, and 0 for any other."""
+    if type(result) is not list:
+        return len(result[0] or result[1]) if group.run is not None and type(result) is tuple else 0
+    if group.kind != TXN and not (group.kind == ORDER and is_idempotent(group)):
+        return 0
+    size = 0
+    for item in result:
+        if (kind := type(item)) is bytes:
+            size += len(item)
+        elif kind not in SMALL:
+            size += payload_bytes(item) + (ELEMENT_BYTES * len(item) if isinstance(item, (list, dict)) else 0)
+    return size
 
 
 class StateMachine:
@@ -341,6 +375,11 @@ class StateMachine:
 
     def _apply_entry(self, entry: bytes, found: list[Group]) -> list[GroupResult]:
         keyspace, runner, version = self.keyspace, self.runner, entry[1]
+        limits, sessions = keyspace.job_limits, self.sessions
+        spare = limits.request_bytes_max if limits is not None and version in REQUEST_BUDGET else 0
+        if spare != sessions.spare_bytes:
+            sessions.set_spare(spare)
+        self.blocked.origin_bytes_max = spare and max(spare // ORIGIN_SHARE, 1)
         stepper = runner.stepper
         housekeeping = stepper is None or stepper.admit_housekeeping()
         has_backlog = False
@@ -367,6 +406,8 @@ class StateMachine:
         if runner.serve_blocked is not None and housekeeping:
             runner.serve_blocked(context)  # clients blocked on a key that has expired
         results = self._run_groups(context, found, known, needs_replies)
+        if spare:
+            sessions.trim()
         if stepper is not None:
             stepper.move_to(HOUSEKEEPING)
         if has_backlog:
@@ -401,7 +442,14 @@ class StateMachine:
                 self._ordinal += len(done) - 1
                 results += done
             else:
-                results.append(self._apply_group(context, group, None if owners is None else owners[at], needs_replies))
+                requests = None if owners is None else owners[at]
+                result = self._apply_group(context, group, requests, needs_replies)
+                if self.keyspace.job_limits is not None and (size := _reply_bytes(group, result)) > SMALL_RESULT_BYTES:
+                    if requests is not None:
+                        result = runner.defer(result, size, requests[0] if requests else None)
+                    elif not needs_replies:
+                        result = None
+                results.append(result)
                 runner.authors.current = NO_AUTHOR
         return results
 
@@ -413,7 +461,12 @@ class StateMachine:
         if runner.stepper is not None or runner.refusal is not None or runner.full:
             return []
         sessions = self.sessions.by_id, self.stamp_ms, REPLIES_MAX, SCALAR_COMMANDS
-        return self.keyspace.databases[group.database].run_sessions(found, at, sessions)
+        database = self.keyspace.databases[group.database]
+        if not self.sessions.spare_bytes:
+            return database.run_sessions(found, at, sessions)
+        results = database.run_sessions(found, at, sessions, FAST_REPLY_BYTES)
+        self.sessions.note_fast_replies(results)
+        return results
 
     def confirm_abort(self, index: int) -> bool:
         """Apply a log record that declares a command of the earlier entry ``index`` aborted.
@@ -545,7 +598,7 @@ class StateMachine:
             return error
         if known is not None:
             return known
-        room, total_max = self._session_room(context)
+        room = self.sessions.room(SESSION_REPLY_BYTES_MAX, self.stamp_ms)
         if group.kind == ORDER:
             reply = self._apply_order(context, commands)
         elif group.kind != TXN:
@@ -558,6 +611,8 @@ class StateMachine:
             reply += commands[-1][1:]
         if isinstance(reply, SlotError) and (unstored := self._lock_refusal(group, commands, reply)) is not None:
             return unstored, unstored
+        if room < SESSION_REPLY_BYTES_MAX and isinstance(reply, CommandError) and self.sessions.is_crowded(room):
+            reply = _as_temporary(reply, room)
         if type(reply) not in SMALL and exceeds((reply,), SESSION_REPLY_BYTES_MAX):
             # Encoding the reply could exhaust memory on every replica at the same entry.
             reply = CommandError(
@@ -565,16 +620,9 @@ class StateMachine:
                 "read large values without a session"
             )
         resp2 = encode(reply, 2)
-        encoded = resp2, resp2 if type(reply) in _SAME_IN_RESP3 or (resp3 := encode(reply, 3)) == resp2 else resp3
-        self.sessions.store_reply(run, encoded, total_max)
+        encoded = (resp2, resp2) if type(reply) in _SAME_IN_RESP3 else reply_pair(resp2, encode(reply, 3))
+        self.sessions.store_reply(run, encoded)
         return encoded
-
-    def _session_room(self, context: Context) -> tuple[int, int]:
-        """Return the size of the next reply that a session can keep, and that of all large ones, or 0 for no limit."""
-        if self.keyspace.job_limits is None or (memory := new_budget(context)) is None:
-            return SESSION_REPLY_BYTES_MAX, 0
-        total_max = memory.spare // 2
-        return self.sessions.room(SESSION_REPLY_BYTES_MAX, total_max, self.stamp_ms), total_max
 
     def _lock_refusal(self, group: Group, commands: list[Argv], refusal: SlotError) -> bytes | None:
         """Return the reply to a session request that only a lock has refused. It is not stored, so that the client's node
@@ -598,17 +646,16 @@ class StateMachine:
         rest = Remainder(group, earlier)
         if known is not None and not (earlier and rest.count):
             return known
-        kept_max, total_max = self._session_room(context)
-        sent_max = min(PIPELINE_REPLY_BYTES_MAX, 2 * total_max or PIPELINE_REPLY_BYTES_MAX)
+        kept_max = self.sessions.room(SESSION_REPLY_BYTES_MAX, self.stamp_ms)
+        sent_max = min(PIPELINE_REPLY_BYTES_MAX, self.sessions.spare_bytes or PIPELINE_REPLY_BYTES_MAX)
         # Beyond the room, sizes are estimates. The margin keeps those from deciding what a replica stores.
         room = max(sent_max if is_awaited else 0, 2 * kept_max)
         replies, size, _, _ = self.runner.run_encoded(context, rest.data, rest.count, proto, room)
         fits = size + len(earlier) <= kept_max
         replies = rest.merged(replies, self.keyspace.locked_slots if fits else ()) if replies else b""
         kept = replies if fits else _PIPELINE_TOO_LARGE * group.commands
-        self.sessions.store_reply(run, (kept, b"") if proto == 2 else (b"", kept), total_max)
-        is_sent = replies and (fits or (is_awaited and self.runner.keeps_replies(len(replies))))
-        return (replies if is_sent else kept,) * 2
+        self.sessions.store_reply(run, (kept, b"") if proto == 2 else (b"", kept))
+        return (replies if replies and (fits or is_awaited) else kept,) * 2
 
     def sharding_veto(self) -> str | None:
         """Return why this group cannot become a shard, with the remedy, or None if it can."""

@@ -50,7 +50,9 @@ class EventualPlaceholder(Database):
     def run_each(self, _rows: list[bytes], _proto: int, *, writes: bool) -> tuple[list[bytes], int]:  # noqa: ARG002 -- signature of the base class
         return [], 0
 
-    def run_sessions(self, _groups: list[Any], _at: int, _sessions: SessionTable) -> list[tuple[bytes, bytes]]:
+    def run_sessions(
+        self, _groups: list[Any], _at: int, _sessions: SessionTable, _room: int = 0, /
+    ) -> list[tuple[bytes, bytes]]:
         return []
 
     def set(self, key: bytes, _value: Any) -> None:

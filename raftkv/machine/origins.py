@@ -107,22 +107,22 @@ class ForwardingSessions:
         """Apply a batch of writes that a node forwarded to the leader, unless the batch is a duplicate or out of order.
 
         On the leader that proposed the batch, ``requests`` holds a single :class:`Batch`, which receives the replies.
+        If the origin has itself become that leader, it takes them directly, and the result is None.
         """
         origin, sequence, previous = group.numbers
         skipped = self.admit(origin, sequence, previous)
         if skipped is not None:
             return skipped
         found = groups_in(group)
+        local = self.local if self.local is not None and self.local.origin == origin else None
+        if local is not None and (batch := local.unanswered(sequence)) is not None:
+            results = self._run_groups(context, found, batch.owners, True)
+            self.local_results.append((sequence, results))
+            return results if requests is None else None
         if requests is not None:
             return self._run_groups(context, found, cast("Batch", requests[0]).owners, True)
-        local = self.local
-        if local is None or local.origin != origin:
-            return self._run_groups(context, found, None, needs_replies)
-        if (batch := local.unanswered(sequence)) is None:
-            return self._run_groups(context, found, None if needs_replies else local.stand_ins(sequence), needs_replies)
-        results = self._run_groups(context, found, batch.owners, True)
-        self.local_results.append((sequence, results))
-        return results
+        owners = None if local is None or needs_replies else local.stand_ins(sequence)
+        return self._run_groups(context, found, owners, needs_replies)
 
     def admit(self, origin: int, sequence: int, previous: int) -> Skipped | None:
         """Decide whether to apply batch number ``sequence`` of the writes forwarded by the node ``origin``.

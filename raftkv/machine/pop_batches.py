@@ -60,10 +60,10 @@ decode_rows: Final = msgspec.msgpack.Decoder(list[EqualRows]).decode
 decode_outcome: Final = msgspec.msgpack.Decoder(Outcome).decode
 
 
-def run_batch(runner: Runner, context: Context, rows: Sequence[EqualRows], proto: int) -> Outcome:
-    """Run a batch, and encode its replies in RESP version ``proto``."""
+def run_batch(runner: Runner, context: Context, rows: Sequence[EqualRows], proto: int, room: int) -> Outcome:
+    """Run a batch until its replies have ``room`` bytes, and encode them in RESP version ``proto``."""
     outcome = Outcome([], {}, [])
-    room = REPLY_BYTES_MAX
+    room = min(room, REPLY_BYTES_MAX)
     for commands, count in rows:
         popped = _pop_on_fast_path(runner, context, commands[0], count, room) if len(commands) == 1 else []
         outcome.replies += popped

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -31,11 +31,21 @@ class EncodedReplies(NamedTuple):
         return self if self.errors or self.size > room or not self.replies else self.replies
 
 
+class DeferredResult(NamedTuple):
+    """Stands for a large result that the server has taken over (:mod:`raftkv.server.client_state.spool`)."""
+
+    deliver: Callable[[Any, Callable[[Any], object]], None]
+    """Takes the request, and the function to call with the result once there is room for it."""
+
+
+SMALL_RESULT_BYTES: Final = 4096
+"""Results up to this size are never deferred. The number of commands in an entry bounds their sum."""
 new_replies: Final = partial(tuple.__new__, EncodedReplies)
 """Makes :class:`EncodedReplies` from a tuple of all its fields, several times as fast as the constructor."""
 RowResults: TypeAlias = list[Any]
 """One result for each row of a request. That of a pipeline is its RESP replies as bytes, or :class:`EncodedReplies` if
-one is an error or they are too large. That of a group is a :data:`raftkv.machine.machine.GroupResult`.
+one is an error or they are too large. That of a group is a :data:`raftkv.machine.machine.GroupResult`. For a write,
+either can be a :class:`DeferredResult`.
 """
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftkv.commands import atomicity
 from raftkv.commands.blocking import can_undo
@@ -25,7 +25,14 @@ from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
 from raftkv.machine.growth import GrowthLimit
-from raftkv.machine.results import EncodedReplies, Requester, RowResults, encode_replies, new_replies
+from raftkv.machine.results import (
+    SMALL_RESULT_BYTES,
+    EncodedReplies,
+    Requester,
+    RowResults,
+    encode_replies,
+    new_replies,
+)
 from raftkv.machine.shards.guard import SlotGuard
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
@@ -44,7 +51,8 @@ GENERAL_PATH_MAX: Final = 4
 """Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
 _GROWTH: Final = 8
 """Each time the fast path runs nothing, this many times more commands take the general path before the next attempt."""
-_SHORT_BYTES: Final = 64 * 1024
+_FAST_ROWS_MAX: Final = 128
+"""Under ``maxmemory``, the fast path runs this many rows of writes before their replies can be deferred."""
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
 _TRIMS: Final = frozenset(b"LTRIM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE".split())
@@ -131,8 +139,10 @@ class Runner:
         self.guard: SlotGuard | None = None
         """Refuses commands for the slots of other shards. None if the cluster is not sharded."""
         self.on_reply_error: Callable[[Exception], None] | None = None
-        self.keeps_replies: Callable[[int], bool] = lambda _size: True
-        """Whether there is room for a row's replies of this size, which wait until the whole entry is applied."""
+        self.defer: Callable[[Any, int, Any], Any] = lambda result, _size, _request: result
+        """Is offered each large result of a write, with its size and its request if known, so that the results of an
+        entry do not pile up in memory. Returns it, or a :class:`raftkv.machine.results.DeferredResult`.
+        """
         self.failed: Argv | None = None
         """The outermost command that last raised anything but a CommandError."""
 
@@ -364,16 +374,19 @@ class Runner:
         misses, next_attempt, together = 0, 0, 1
         while (row := len(results)) < len(rows):
             if is_shared and row >= next_attempt and (not writes or (self._accepts_writes and self.stepper is None)):
+                is_limited = writes and context.keyspace.job_limits is not None
+                end = row + _FAST_ROWS_MAX if is_limited else len(rows)
                 replies, missed = context.keyspace.databases[context.db_index].run_each(
-                    rows[row:], proto, writes=writes
+                    rows[row:end], proto, writes=writes
                 )
                 if replies:
-                    results += replies
+                    results += self._defer_large(request, replies) if is_limited else replies
                     misses += missed
                     together = 1
                     if type(replies[-1]) is tuple:
                         misses += self._finish_row(context, request, results)
-                next_attempt, together = len(results) + together, together * _GROWTH
+                if len(results) < end:
+                    next_attempt, together = len(results) + together, together * _GROWTH
                 continue
             end = max(row + 1, min(next_attempt, len(rows)))
             if sum(sizes[row:end]) == end - row:  # rows of one command: this case only saves calls
@@ -387,7 +400,7 @@ class Runner:
             if is_shared:
                 parsed = parse_short(raw, count)
             result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
-            results.append((self._kept(result) if writes else result).as_row(room))
+            results.append(self._written_row(request, result) if writes else result.as_row(room))
             misses += result.misses
         return results, misses
 
@@ -407,7 +420,7 @@ class Runner:
     ) -> int:
         """Run rows of one command each, add their results, and return the number of nil replies."""
         proto, room, misses = request.proto, request.max_reply_bytes, 0
-        short = min(room, _SHORT_BYTES)
+        short = min(room, SMALL_RESULT_BYTES) if writes else room
         for argv in commands:
             reply = self.run_one(context, argv)
             if (encoded := encode_short(reply, proto, short)) is not None:
@@ -415,13 +428,18 @@ class Runner:
                 misses += reply is None
             else:
                 result = self._encode(argv, reply, proto, room, writes=writes)
-                results.append((self._kept(result) if writes else result).as_row(room))
+                results.append(self._written_row(request, result) if writes else result.as_row(room))
                 misses += result.misses
         return misses
 
-    def _kept(self, result: EncodedReplies) -> EncodedReplies:
-        size = len(result.replies)
-        return result if size <= _SHORT_BYTES or self.keeps_replies(size) else result._replace(replies=b"")
+    def _written_row(self, request: Requester, result: EncodedReplies) -> Any:
+        row, size = result.as_row(request.max_reply_bytes), len(result.replies)
+        return row if size <= SMALL_RESULT_BYTES else self.defer(row, size, request)
+
+    def _defer_large(self, request: Requester, replies: list[Any]) -> list[Any]:
+        if max(map(len, replies)) <= SMALL_RESULT_BYTES:
+            return replies
+        return [row if len(row) <= SMALL_RESULT_BYTES else self.defer(row, len(row), request) for row in replies]
 
     def _finish_row(self, context: Context, batch: Requester, results: RowResults) -> int:
         """Run the rest of the row in which the fast path stopped, and complete its entry, the last in ``results``.
@@ -431,7 +449,9 @@ class Runner:
         row, room = len(results), batch.max_reply_bytes - len(head)
         tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
         replies = head + tail.replies if tail.replies else b""
-        results.append(self._kept(EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors)))
+        results.append(
+            self._written_row(batch, EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
+        )
         return tail.misses
 
     def run_encoded(

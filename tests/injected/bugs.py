@@ -74,9 +74,9 @@ def ignore_stored_replies():
 def forget_wrong_shard_replies():
     store_reply = Sessions.store_reply
 
-    def store_others(self, run, reply, total_max=0):
+    def store_others(self, run, reply):
         if not reply[0].startswith(b"-WRONGSHARD"):
-            store_reply(self, run, reply, total_max)
+            store_reply(self, run, reply)
 
     inject(Sessions, "store_reply", store_others)
 

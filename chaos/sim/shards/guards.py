@@ -89,9 +89,9 @@ def _check_slot_first(
     return _apply_run(self, context, group, run, commands)
 
 
-def _forget_refusal(self: Sessions, run: SessionRequest, reply: tuple[bytes, bytes], total_max: int = 0) -> None:
+def _forget_refusal(self: Sessions, run: SessionRequest, reply: tuple[bytes, bytes]) -> None:
     if not reply[0].startswith(b"-WRONGSHARD"):
-        _store_reply(self, run, reply, total_max)
+        _store_reply(self, run, reply)
 
 
 # -- the catalog

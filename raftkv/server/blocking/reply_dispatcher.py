@@ -120,16 +120,19 @@ class ReplyDispatcher:
         leadership: LeadershipView,
         propose: Callable[[Group, Applied], None],
         call_soon: Callable[[Callable[[], None]], object],
+        when_room: Callable[[Callable[[], None]], None] = lambda action: action(),
     ) -> None:
         """``propose`` appends commands to the Raft log if this node is the leader, and does not retry. ``call_soon``
-        runs a function after the current entry has been applied.
+        runs a function after the current entry has been applied, and ``when_room`` once the client buffers can take more
+        large replies.
         """
+        self._when_room = when_room
         self._clients = clients
         self._machine = machine
         self._leadership = leadership
         self._propose = propose
         self._call_soon = call_soon
-        self._scheduled = self._must_resubmit = False
+        self._scheduled = self._must_resubmit = self._awaits_room = False
         self._from_log: list[BlockedReply] = []
         """Replies for local clients that were taken from the log."""
         self._delivered: dict[bytes, dict[int, _RequestId]] = {}
@@ -151,6 +154,8 @@ class ReplyDispatcher:
 
     # ------------------------------------------------------------ during apply
     def on_reply(self, blocked: BlockedCommand) -> None:
+        if blocked.origin == self._clients.origin and blocked.origin in self._machine.blocked.unconfirmed_bytes:
+            self._schedule()  # a follower has usually delivered the reply by now, and may have to confirm that
         if blocked.retried:
             if blocked.origin == self._clients.origin:
                 self._from_log.append(_reply_of(blocked))
@@ -207,11 +212,22 @@ class ReplyDispatcher:
         self._confirm_deliveries()
 
     def _confirm_deliveries(self) -> None:
-        """Log the outcome of this node's replies from frozen slots, which cannot move before that."""
+        """Log the outcome of this node's replies from frozen slots, which cannot move before that, and of large
+        replies, which delay further ones.
+        """
+        if not self._awaits_room and self._machine.blocked.needs_confirmations(self._clients.origin):
+            self._awaits_room = True
+            self._when_room(self._confirm_large)
         if frozen := self._machine.keyspace.frozen_slots:
             for blocked in [*self._machine.blocked.by_origin.get(self._clients.origin, {}).values()]:
                 if blocked.may_return_to(frozen):
                     self._clients.confirm(blocked.client)
+
+    def _confirm_large(self) -> None:
+        self._awaits_room = False
+        for blocked in [*self._machine.blocked.by_origin.get(self._clients.origin, {}).values()]:
+            if blocked.counted_bytes:
+                self._clients.confirm(blocked.client)
 
     def _send_replies(self, waits: Iterable[BlockedCommand]) -> None:
         by_origin: dict[bytes, list[BlockedReply]] = {}

@@ -38,6 +38,7 @@ class BlockingService(Component):
         submit: Callable[[PendingRequest], None],
         request_s: float,
         header: Callable[[int], bytes],
+        when_room: Callable[[Callable[[], None]], None],
     ) -> None:
         """``submit`` sends a write to the leader, from any node."""
         self._raft = raft
@@ -54,7 +55,7 @@ class BlockingService(Component):
         )
         machine.runner.authors.of_blocked = self.clients.client_id
         self.dispatcher = machine.blocked.listener = ReplyDispatcher(
-            self.clients, machine, self, self._propose, loop.call_soon
+            self.clients, machine, self, self._propose, loop.call_soon, when_room
         )
 
     def _submit_group(self, group: Group, done: Applied) -> None:

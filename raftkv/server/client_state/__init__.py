@@ -13,7 +13,7 @@ from raftkv.server.client_state.client import (
     TrackingOptions,
 )
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
-from raftkv.server.client_state.memory import SMALL_BYTES, ClientMemory
+from raftkv.server.client_state.memory import SMALL_BYTES, SOCKET_BYTES, ClientMemory
 from raftkv.server.client_state.observers import ContainedObserver
 from raftkv.server.client_state.refusals import is_stored, slot_of_reply, slot_of_result
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
@@ -37,17 +37,21 @@ from raftkv.server.client_state.resolved import (
 )
 from raftkv.server.client_state.session_batch import SessionBatch
 from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBatch
+from raftkv.server.client_state.spool import PATIENCE_S, POLL_S
 
 __all__ = [
     "CHANNEL",
     "CONSOLE_CLIENT_NAME",
     "LINEARIZABLE",
     "LOCAL",
+    "PATIENCE_S",
     "PATTERN",
+    "POLL_S",
     "SESSION_RUN",
     "SESSION_RUN_WORDS",
     "SHARD",
     "SMALL_BYTES",
+    "SOCKET_BYTES",
     "Accounting",
     "BatchedConnection",
     "Client",

@@ -13,6 +13,7 @@ from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
 from raftkv.fast import ClientSocket
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
+from raftkv.server.client_state.memory import Recipient
 from raftkv.server.client_state.resolved import ResolvedCommand
 from raftkv.server.telemetry import contain
 
@@ -132,6 +133,8 @@ class Client:
     lib_name: str = ""
     lib_ver: str = ""
     no_evict: bool = False
+    recipient: Recipient | None = None
+    """The connection, for :mod:`raftkv.server.client_state.spool`."""
     is_relayed: bool = False
     """Whether this is a proxy or another node, which acts for its own clients."""
     unread: tuple[int, float] = (0, 0.0)

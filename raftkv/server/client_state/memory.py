@@ -18,8 +18,8 @@ SLACK_SHARE: Final = 16
 """The buffers may exceed the limit by 1 / SLACK_SHARE, so that a node at the limit does not measure them all the time."""
 WINDOW_SHARE: Final = 8
 WINDOW_BYTES_MIN: Final = 1024 * 1024
-BURST_BYTES_MIN: Final = 64 * 1024
-"""Shorter replies are never dropped for the sake of those that were built with them."""
+SOCKET_BYTES: Final = 64 * 1024
+"""The socket of a client that reads usually takes a reply of this size at once."""
 
 
 class BufferHolder(Protocol):
@@ -44,6 +44,24 @@ class BufferHolder(Protocol):
         ...
 
 
+class Recipient(BufferHolder, Protocol):
+    """A connection whose progress with its replies can be observed."""
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether the client has not hung up."""
+        ...
+
+    @property
+    def has_lost_output(self) -> bool:
+        """Whether the connection ended abruptly, so that the client may not have all its replies."""
+        ...
+
+    def unsent_bytes(self) -> int:
+        """Return the output that the socket has not taken yet."""
+        ...
+
+
 class Burst:
     """Bounds the large replies that one event loop iteration produces, before any client's buffer holds them."""
 
@@ -54,7 +72,7 @@ class Burst:
     def admits(self, size: int) -> bool:
         """Count a reply of ``size`` bytes, or return False if it must be dropped and its client disconnected."""
         memory = self._memory
-        if size <= BURST_BYTES_MIN or memory.limit == math.inf:
+        if size <= SOCKET_BYTES or memory.limit == math.inf:
             return True
         if self._bytes > memory.window and self._bytes + size > memory.limit and not memory.has_spare_ram():
             return False
@@ -76,7 +94,8 @@ class ClientMemory:
         """The part of the limit for memory that no eviction would free, such as writes in flight. Clients wait for it."""
         self.is_scarce = False
         """Whether the replies that one client may request at once can exceed the limit."""
-        self.applied_replies = Burst(self)
+        self.protected: set[BufferHolder] = set()
+        """The clients that are reading the replies to applied writes, and are evicted last."""
         self.relayed_replies = Burst(self)
         """The replies for proxies and other nodes, which count for their clients only once they have arrived there."""
         self.on_evicted: Callable[[str, int], None] = lambda _address, _size: None
@@ -99,7 +118,8 @@ class ClientMemory:
         if size <= SMALL_BYTES or not holder.is_evictable:
             return
         growth = max(size - self._sizes.get(holder, 0), 0)
-        if growth > self._room_until_freed:  # evicting another client would free its memory too late
+        # Evicting another client would free its memory too late.
+        if growth > self._room_until_freed and holder not in self.protected:
             self._evict(holder, size)
             return
         self._sizes[holder] = size
@@ -113,19 +133,29 @@ class ClientMemory:
         """Forget a holder that has freed its buffers."""
         self._sizes.pop(holder, None)
 
-    def _enforce(self, growing: BufferHolder | None) -> None:
+    def holds_at_most(self, size: float) -> bool:
+        """Return whether the counted buffers take no more than ``size`` bytes."""
+        return sum(self._sizes.values()) <= size or sum(self._measure(None).values()) <= size
+
+    def _measure(self, growing: BufferHolder | None) -> dict[BufferHolder, int]:
         measured = {
             holder: size if holder is growing else holder.held_bytes()
             for holder, size in self._sizes.items()
             if holder.is_evictable
         }
-        self._sizes = sizes = {holder: size for holder, size in measured.items() if size > SMALL_BYTES}
+        self._sizes = {holder: size for holder, size in measured.items() if size > SMALL_BYTES}
+        return self._sizes
+
+    def _enforce(self, growing: BufferHolder | None) -> None:
+        sizes, protected = self._measure(growing), self.protected
         total = sum(sizes.values())
         if total > self.limit:
             # Among equals, the one that is about to grow goes first, which saves that allocation.
-            for holder in sorted(sizes, key=lambda item: (sizes[item], item is growing), reverse=True):
+            for holder in sorted(
+                sizes, key=lambda item: (item not in protected, sizes[item], item is growing), reverse=True
+            ):
                 size = sizes[holder]
-                if total <= self.limit or (total - size <= self.limit and self.has_spare_ram()):
+                if total <= self.limit or (total - max(sizes.values()) <= self.limit and self.has_spare_ram()):
                     break
                 total -= size
                 self._evict(holder, size)

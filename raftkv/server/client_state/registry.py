@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.server.client_state.client import CHANNEL, PATTERN, SHARD, Client
 from raftkv.server.client_state.memory import ClientMemory
+from raftkv.server.client_state.spool import ReplySpool
 
 _FIRST_ID: Final = 1
 
@@ -20,7 +21,7 @@ _FIRST_ID: Final = 1
 class ClientRegistry:
     """Open connections by id. The caller enforces ``maxclients`` by checking :attr:`count` before it accepts."""
 
-    __slots__ = ("_by_id", "_last_id", "_received", "_rejected", "memory", "tracking_bytes_max")
+    __slots__ = ("_by_id", "_last_id", "_received", "_rejected", "memory", "spool", "tracking_bytes_max")
 
     def __init__(self) -> None:
         self._by_id: dict[int, Client] = {}
@@ -30,6 +31,7 @@ class ClientRegistry:
         self.memory = ClientMemory()
         self.tracking_bytes_max = math.inf
         """The size of a table of tracked keys, above which its oldest keys are invalidated."""
+        self.spool = ReplySpool(self.memory)
 
     def next_id(self) -> int:
         """Return a new client id. Ids are unique within the process and increase, as CLIENT ID promises."""

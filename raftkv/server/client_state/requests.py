@@ -18,7 +18,7 @@ from raftkv import fast
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, ForwardedError, MissingDatabaseError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, Group, encode_group, plain_head
-from raftkv.machine.results import EncodedReplies, PerRequestResults, RowResults, encode_replies
+from raftkv.machine.results import DeferredResult, EncodedReplies, PerRequestResults, RowResults, encode_replies
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
@@ -51,6 +51,8 @@ class PendingRequest:
     """Whether the rows were gathered from idle clients (:mod:`raftkv.server.client_state.shared_batch`)."""
     is_remote = False
     """Whether another node has forwarded the request. Only that node may retry it."""
+    needs_reply = True
+    """False if the sender can do without the result, because it also gets it in another way."""
 
     def __init__(self, commands: list[Argv], raw: bytes | None, database: int) -> None:
         self.parsed: list[Argv] | None = commands
@@ -75,6 +77,11 @@ class PendingRequest:
     def sizes(self) -> list[int]:
         """The number of commands in each row."""
         return [self.count]
+
+    @property
+    def clients(self) -> Iterable[Client]:
+        """The local clients that sent the rows."""
+        return () if self.client is None else (self.client,)
 
     def split(self) -> Iterable[PendingRequest]:
         """Return one request per row. Completing these takes the place of completing this request."""
@@ -102,6 +109,13 @@ class PendingRequest:
     def complete(self, results: RowResults) -> None:
         """Deliver the result of each row."""
         raise NotImplementedError
+
+    def complete_row(self, result: Any) -> None:
+        """Complete a request of one row, now or, if its result is deferred, once there is room."""
+        if type(result) is DeferredResult:
+            result.deliver(self, self.complete_row)
+        else:
+            self.complete([result])
 
     def fail(self, error: RaftKVError) -> None:
         """Fail every command with the same error. ``error.definite`` says whether they certainly had no effect."""
@@ -161,7 +175,7 @@ class PendingRequest:
 class PendingGroup(PendingRequest):
     """A request for one :class:`raftkv.machine.batch.Group`, whose result is passed to a callback."""
 
-    __slots__ = ("_done", "client", "group", "is_remote", "max_reply_bytes", "owners", "proto")
+    __slots__ = ("_done", "client", "group", "is_remote", "max_reply_bytes", "needs_reply", "owners", "proto")
 
     proto: int
     max_reply_bytes: int
@@ -185,7 +199,7 @@ class PendingGroup(PendingRequest):
         self.raw, self.database = bytes(group.data), group.database
         self.group = None if is_pipeline else group
         self.client, self.proto, self._done = client, proto, done
-        self.is_remote, self.max_reply_bytes = False, 0
+        self.is_remote, self.max_reply_bytes, self.needs_reply = False, 0, True
 
     def complete(self, results: RowResults) -> None:
         self._done(results[0], None)
@@ -287,13 +301,16 @@ def complete_entry(
                 if request in answered:
                     continue
                 if type(result) is PerRequestResults:
-                    request.complete(result[place])
+                    if type((rows := result[place])[0]) is DeferredResult and not request.is_shared:
+                        request.complete_row(rows[0])
+                    else:
+                        request.complete(rows)
                 elif request.is_shared and request.group is not None:
                     request.complete(results[at : at + len(request.sizes)])
                 elif type(result) is AbortedError or type(result) is MissingDatabaseError:
                     request.fail(result)
                 elif request.group is not None:
-                    request.complete([result])
+                    request.complete_row(result)
                 else:  # a copy of the entry was applied, without its requests
                     request.complete_values(result[start:end])
         except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies

@@ -82,4 +82,4 @@ class SessionBatch(PendingRequest):
                 send_replies(self._socket_states, encoded, size, self._metrics)
                 return
         for request, result in zip(self.split(), results, strict=True):
-            request.complete([result])
+            request.complete_row(result)

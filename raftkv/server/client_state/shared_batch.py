@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from raftkv import fast
 from raftkv.commands.registry import Argv
 from raftkv.fast.plain import READ, WRITE, ClientSocket, CommandBatch, ScannedGroup
-from raftkv.machine.results import EncodedReplies, RowResults
+from raftkv.machine.results import DeferredResult, EncodedReplies, RowResults
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.client_state.client import Client
@@ -81,6 +81,10 @@ class SharedBatch(PendingRequest):
         self.metrics = metrics
         metrics.bytes_in += len(raw)
 
+    @property
+    def clients(self) -> Iterable[Client]:
+        return [socket_state.owner.client for socket_state in self.socket_states]
+
     def split(self) -> Iterable[PendingRequest]:
         return map(self._row, range(len(self.rows))) if self.is_shared else (self,)
 
@@ -132,6 +136,9 @@ class SharedBatch(PendingRequest):
         checked: list[bytes] = []
         for at, reply in enumerate(results):
             socket_state = self.socket_states[at]
+            if type(reply) is DeferredResult:
+                self._row(at).complete_row(reply)
+                continue
             if type(reply) is not bytes and has_refusal(reply):
                 socket_state.owner.take_row(self._row(at), WRITE if self.writes else READ).complete([reply])
                 continue

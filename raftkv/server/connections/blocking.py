@@ -10,7 +10,7 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.blocking import BlockedRequest, EncodedReply
-from raftkv.server.client_state import Client, ResolvedCommand, error_of
+from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand, error_of
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.versions import POP_BATCHES
@@ -73,6 +73,8 @@ def run_blocking(
                     deadline = min(deadline, give_up_at)
                 node.redirector.resolve(connection, (slot,), deadline, partial(decided, slot), [argv], (), take_turn)
                 return True
+            if reply is not None and len(reply[0]) > SOCKET_BYTES:
+                node.clients.spool.protect(connection)
             # Time spent blocked does not count as execution time.
             connection.dispatcher.finish(resolved, node.clock.monotonic(), value)
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back

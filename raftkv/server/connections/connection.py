@@ -27,7 +27,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import OBJECT_BYTES, RequestParser
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import SMALL_BYTES, Client, PendingRequest, ResolvedCommand
+from raftkv.server.client_state import SMALL_BYTES, SOCKET_BYTES, Client, PendingRequest, ResolvedCommand
 from raftkv.server.connections.admission import attach_rights
 from raftkv.server.connections.held_replies import HeldReplies
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
@@ -195,6 +195,7 @@ class Connection(asyncio.Protocol):
             has_pending_replies=self.has_pending_replies,
             refresh_dispatch=self.refresh_dispatch,
             certificate_user=user,
+            recipient=self,
             is_relayed=self.relay is not None,
         )
         self.dispatcher = self._new_dispatcher(self)
@@ -266,8 +267,9 @@ class Connection(asyncio.Protocol):
             self.output.disconnect_over_limit(size)
 
     @contain("connection")
-    def connection_lost(self, _exc: Exception | None) -> None:
+    def connection_lost(self, error: Exception | None) -> None:
         client = self.client
+        self.output.is_broken = error is not None
         self.node.batch_reader.remove(client.socket_state)
         self.output.mark_closed()
         self.node.clients.memory.release(self)
@@ -391,6 +393,17 @@ class Connection(asyncio.Protocol):
             return False  # a relay within the process passes its replies on, and they count for their own clients
         return not (self.client.no_evict or self.client.replica is not None or self.output.is_evicted)
 
+    @property
+    def is_listening(self) -> bool:
+        return not (self.is_half_closed or self.output.is_closed)
+
+    @property
+    def has_lost_output(self) -> bool:
+        return self.output.is_broken or self.output.is_evicted or self.output.is_over_limit
+
+    def unsent_bytes(self) -> int:
+        return self.transport.get_write_buffer_size()
+
     def held_bytes(self) -> int:
         client = self.client
         queued = client.transaction_bytes + OBJECT_BYTES * client.transaction_objects if client.transaction else 0
@@ -401,7 +414,10 @@ class Connection(asyncio.Protocol):
 
     def _charge(self, more: int = 0) -> None:
         if not self.output.is_closed:
-            self.node.clients.memory.charge(self, self.held_bytes() + more)
+            size = self.held_bytes()
+            # The reply to a write must not get its client evicted if it can leave at once.
+            may_leave = 0 < more <= SOCKET_BYTES and (self.replies.kind == WRITE or self.state is SUSPENDED)
+            self.node.clients.memory.charge(self, size if may_leave and not self.unsent_bytes() else size + more)
 
     def _waiting_bytes(self) -> int:
         return len(self._unread) + (sum([chunk[3] for chunk in self._backlog]) if self._backlog else 0)

@@ -22,7 +22,7 @@ from raftkv.fast.plain import BATCH_BYTES, BATCH_COMMANDS, WRITE, Lane
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.blocking import PopBatch, Row
-from raftkv.server.client_state import Client, SharedBatch
+from raftkv.server.client_state import SOCKET_BYTES, Client, SharedBatch
 from raftkv.server.connections.admission import admit_following
 from raftkv.server.connections.blocking import close_if_disconnected, has_hung_up
 from raftkv.server.connections.connection import Connection
@@ -201,7 +201,11 @@ class _ConnectionBatch(PopBatch):
 
     def _reply(self, shared: SharedBatch, replies: list[bytes]) -> None:
         self._node.account.record_requests([shared], self._started)
-        shared.complete_raw(b"".join(replies))
+        if len(joined := b"".join(replies)) > SOCKET_BYTES:
+            for socket_state, reply in zip(shared.socket_states, replies, strict=True):
+                if len(reply) > SOCKET_BYTES:
+                    self._node.clients.spool.protect(socket_state.owner)
+        shared.complete_raw(joined)
 
     def resume(self, row: int, done: int, replies: bytes) -> None:
         connection = self._shared.socket_states[row].owner

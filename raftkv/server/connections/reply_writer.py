@@ -32,6 +32,7 @@ class ReplyWriter:
         "_written",
         "client",
         "coalesced",
+        "is_broken",
         "is_closed",
         "is_evicted",
         "is_over_limit",
@@ -51,7 +52,7 @@ class ReplyWriter:
         self._writes: deque[int] = deque()
         """The sizes of the last writes that the socket may not have taken yet. ``_written`` is their sum."""
         self._written = 0
-        self.is_closed = self.is_evicted = False
+        self.is_closed = self.is_evicted = self.is_broken = False
         self.reply_limit: int | None = None
         """A limit below ``client_output_buffer_limit``, which a client within this process sets for itself."""
         self.limit_floor = 0
@@ -141,6 +142,8 @@ class ReplyWriter:
         if not socket_state.drained:
             self._writes.append(len(data))
             self._written += len(data)
+            if len(self._writes) == 1:  # the charge above may have counted on the socket to take it
+                self._charge(0)
 
     def held_bytes(self) -> int:
         """Return the memory of the unsent output. The transport keeps all of a write until its last byte is sent."""
@@ -197,9 +200,7 @@ class ReplyWriter:
         try:
             if result.errors:
                 self.node.account.record_errors(result.errors)
-            if result.size <= self.max_reply_bytes:
-                if len(result.replies) < result.size:  # dropped, because the entry had too many large replies
-                    self._evict_for(result.size)
+            if result.size <= min(len(result.replies), self.max_reply_bytes):
                 return result.replies
             self.disconnect_over_limit(result.size)
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next

@@ -144,6 +144,7 @@ class EventualDatabases:
         self.replicator = EventualReplicator(self.store, self._send, self._queue_records, _limits(settings))
         self.replicator.retention.on_stage = self._log_stage
         self.runner = EventualRunner(self.store, self.replicator.publish, strict=settings.eventual_strict)
+        self.runner.defer = lambda *result: machine.runner.defer(*result)  # noqa: PLW0108 -- it is set later
         self._budget = budget
         self._replayed = replayed
         self._evictor = Evictor(

@@ -54,6 +54,7 @@ from raftkv.server.writes import (
     MemberDrain,
     PeerCalls,
     Proposer,
+    SentReplies,
     Ticker,
 )
 from raftkv.store.jobs import TABLE_SHARE
@@ -204,7 +205,7 @@ class RaftGroup(Component):
         self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
-        machine.runner.keeps_replies = process.clients.memory.applied_replies.admits
+        machine.runner.defer = partial(process.clients.spool.defer, SentReplies(machine, self.forwarder.submit).add)
         machine.monitor = process.account.monitors
         machine.on_caught_error = process.account.count_caught_error
         self._apply_seconds = metrics.apply_seconds
@@ -247,7 +248,14 @@ class RaftGroup(Component):
         )
         self._ticker = Ticker(raft, machine, self._time, self.forwarder.submit)
         self.blocking = BlockingService(
-            raft, machine, self._time, self._ticker, self.forwarder.submit, request_s, self._proposer.header
+            raft,
+            machine,
+            self._time,
+            self._ticker,
+            self.forwarder.submit,
+            request_s,
+            self._proposer.header,
+            process.clients.spool.when_room,
         )
 
     def _make_notifiers(self, settings: Settings) -> None:

@@ -44,6 +44,7 @@ class ClientSupervisor(Component):
         """The file descriptors that the clients and the disk tier share."""
         self._available = memory_available()
         clients.memory.on_evicted = self._on_evicted
+        clients.spool.directory = settings.data_dir
         self._limit_memory()
         self._raise_file_limit()
         self._warn_of_unreadable_values()

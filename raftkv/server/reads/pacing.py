@@ -18,14 +18,10 @@ from raftkv.fast import parse
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.results import EncodedReplies, RowResults, encode_replies
 from raftkv.protocol.encoder import encode_short
-from raftkv.server.client_state import Client, ClientRegistry, PendingRequest
+from raftkv.server.client_state import PATIENCE_S, POLL_S, Client, ClientRegistry, PendingRequest
 from raftkv.server.telemetry import contain
 
 SLICE_BYTES: Final = 128 * 1024
-PATIENCE_S: Final = 1.0
-"""A client that takes nothing for this long has stopped reading."""
-POLL_S: Final = 0.002
-"""A transport does not report that its buffer has drained."""
 _PARSED_MAX: Final = 32
 """How many commands go to their handlers before the fast path is tried again."""
 

@@ -9,6 +9,7 @@ from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
 from raftkv.server.writes.proposer import Governor, Preface, Proposer
 from raftkv.server.writes.screening import RETURNING_WRITES
+from raftkv.server.writes.sent_replies import SentReplies
 from raftkv.server.writes.ticking import Ticker
 
 __all__ = [
@@ -28,6 +29,7 @@ __all__ = [
     "PeerCalls",
     "Preface",
     "Proposer",
+    "SentReplies",
     "Ticker",
     "version_barrier",
 ]

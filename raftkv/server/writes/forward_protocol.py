@@ -41,6 +41,10 @@ class Response(msgspec.Struct, array_like=True):
     """A watch's log index."""
     error: WireError | None = None
 
+    @property
+    def size(self) -> int:
+        return len(self.raw or b"") if self.parts is None else sum(map(len, self.parts))
+
 
 class BatchId(msgspec.Struct, array_like=True):
     """Identifies a batch of writes that a node forwards to the leader, so that a resent batch is applied at most once

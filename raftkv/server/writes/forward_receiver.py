@@ -90,6 +90,9 @@ class ForwardReceiver:
             msg = f"{len(numbers)} numbers, {len(found)} groups, and the RESP versions {protos[:10]}"
             raise InvariantError(msg)
         requests: list[PendingGroup] = []
+        room = self.reply_bytes_max
+        if message.batch is not None:  # larger replies would be left out anyway
+            room = int(min(room, max(self._room(peer), SMALL_BYTES)))
         for number, proto, group in zip(numbers, protos, found, strict=True):
             commands = validate_group(group, self._machine.components, self._machine.database_count)
             if message.batch is not None and group.kind not in FORWARDABLE:
@@ -99,9 +102,10 @@ class ForwardReceiver:
             done = partial(self._respond if message.batch is None else self._respond_if_room, peer, number, proto, kind)
             if kind == PLAIN:
                 request = PendingGroup(group, commands, proto, done, is_pipeline=True)
-                request.max_reply_bytes = self.reply_bytes_max
+                request.max_reply_bytes = room
             else:
                 request = PendingGroup(group, commands or [], proto, done)
+            request.needs_reply = message.batch is None
             requests.append(request)
         return requests
 
@@ -120,7 +124,7 @@ class ForwardReceiver:
         if results is Skipped.OUT_OF_ORDER:
             error = NoLeaderError("earlier writes of this node have not reached the leader; nothing was done")
         if error is None:
-            if results is not Skipped.DUPLICATE:  # the origin gets a duplicate's replies when it applies the first copy
+            if isinstance(results, list):  # otherwise the origin gets the replies from its own apply
                 complete_entry(owners, results)
         elif error.definite:  # otherwise the origin learns the outcome from its log, or retries with the next leader
             self.reject(peer, batch, error)
@@ -180,7 +184,7 @@ class ForwardReceiver:
         for peer, ready in responses.items():
             start = size = 0
             for end, response in enumerate(ready, 1):
-                size += len(response.raw or b"") if response.parts is None else sum(map(len, response.parts))
+                size += response.size
                 if size > MESSAGE_BYTES or end == len(ready):
                     self._send(peer, Message([], [], b"", ready[start:end]))
                     start, size = end, 0

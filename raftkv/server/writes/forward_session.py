@@ -14,13 +14,15 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftkv.errors import ForwardedError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.authors import Authors
 from raftkv.machine.batch import PLAIN, Group
 from raftkv.machine.origins import ForwardingSessions
-from raftkv.server.client_state import Accounting, PendingGroup, PendingRequest, by_group, complete_entry
+from raftkv.machine.results import DeferredResult
+from raftkv.machine.runner import Runner
+from raftkv.protocol.replies import Raw
+from raftkv.server.client_state import SOCKET_BYTES, Accounting, PendingGroup, PendingRequest, by_group, complete_entry
 from raftkv.server.writes.forward_protocol import BatchId, Rejection, Response, Send, deliver, request_message
 
 PENDING_MAX: Final = 16_384
@@ -55,7 +57,9 @@ class _Batch:
 def _stand_in(request: PendingRequest) -> PendingRequest:
     """Copy a request as it was sent. The copy tells this node's apply whose commands they are, and wants no replies."""
     group = request.group or Group(PLAIN, request.database, request.count, request.raw or b"")
-    return PendingGroup(group, None, 0, client=request.client, is_pipeline=request.group is None)
+    copy = PendingGroup(group, None, 0, client=request.client, is_pipeline=request.group is None)
+    copy.needs_reply = False
+    return copy
 
 
 class ForwardSession:
@@ -73,7 +77,7 @@ class ForwardSession:
         call_soon: Callable[[Callable[[], None]], object],
         account: Accounting,
         on_finished: Callable[[], None],
-        authors: Authors,
+        runner: Runner,
     ) -> None:
         """``origin`` identifies this run of the node's process. ``on_finished`` is called after each
         completed batch.
@@ -90,7 +94,7 @@ class ForwardSession:
         self._open: dict[int, _Batch] = {}
         """The batch of each incomplete request, by request number."""
         self._unsent: deque[_Batch] = deque()
-        self._authors = authors
+        self._runner = runner
         self._stand_ins: dict[int, list[list[PendingRequest]]] = {}
         """Copies of the batches whose authors matter, by sequence number. The leader usually answers a batch before
         this node applies it.
@@ -122,7 +126,7 @@ class ForwardSession:
         if not self._transmit(batch, next(reversed(self.pending), 0)):
             self._unsent.append(batch)
         self.pending[first] = batch
-        if (author_of := self._authors.of_request) is not None and any(map(author_of, requests)):
+        if (author_of := self._runner.authors.of_request) is not None and any(map(author_of, requests)):
             self._keep_stand_ins(first, requests)
         self._open.update(dict.fromkeys(range(first, first + len(requests)), batch))
 
@@ -186,10 +190,23 @@ class ForwardSession:
         batch.open -= 1
         if not batch.open:
             self.pending_bytes -= self.pending.pop(batch.sequence).size
-        fits = deliver(request, response)
+        fits = (response.size > SOCKET_BYTES and self._defer(request, response)) or deliver(request, response)
         if not batch.open:
             self._finished(batch)
         return fits
+
+    def _defer(self, request: PendingRequest, response: Response) -> bool:
+        """Treat a large response like a result of this node's own apply. Return False if it is to be delivered now."""
+        number, has_parts = response.number, response.parts is not None
+        replies = response.raw if response.parts is None else [*map(Raw, response.parts)]
+        if type(result := self._runner.defer(replies, response.size, request)) is not DeferredResult:
+            return False
+
+        def complete(found: Any) -> None:
+            deliver(request, Response(number, parts=found) if has_parts else Response(number, raw=found))
+
+        result.deliver(request, complete)
+        return True
 
     def on_rejection(self, rejection: Rejection) -> None:
         """Handle the leader's rejection of a batch by resending it.

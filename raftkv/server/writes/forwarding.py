@@ -117,7 +117,7 @@ class Forwarder(Component):
         """The size of the held requests. After a failure or a change of leader, the next :meth:`step` corrects it."""
         self._sent: dict[int, _Sent] = {}
         self._session = ForwardSession(
-            origin, machine.origins, self._send, call_soon, account, self._batch_finished, machine.runner.authors
+            origin, machine.origins, self._send, call_soon, account, self._batch_finished, machine.runner
         )
         self._receiver = ForwardReceiver(
             raft.replica.core, machine, proposer, self._send, call_soon, lambda peer: window_bytes - unsent_bytes(peer)

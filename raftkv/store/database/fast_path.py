@@ -56,10 +56,13 @@ class Database(WritableDatabase):
             self._after_fast_path(grown, changed_keys)
         return replies, misses
 
-    def run_sessions(self, groups: list[Any], at: int, sessions: SessionTable) -> list[tuple[bytes, bytes]]:
+    def run_sessions(
+        self, groups: list[Any], at: int, sessions: SessionTable, room: int = FAST_REPLY_BYTES_MAX, /
+    ) -> list[tuple[bytes, bytes]]:
         """Like :meth:`run`, for session requests. Return their results, as :func:`raftkv.fast.run_sessions` does."""
         changed_keys: list[bytes] = []
-        results, grown = run_sessions(groups, at, sessions, 2, *self._fast_path_args(changed_keys, writes=True))
+        args = self._fast_path_args(changed_keys, writes=True, room=room)
+        results, grown = run_sessions(groups, at, sessions, 2, *args)
         if grown or changed_keys:
             self._after_fast_path(grown, changed_keys)
         return results
@@ -97,12 +100,19 @@ class Database(WritableDatabase):
             self._keyspace.removes_keys = False
 
     def _fast_path_args(
-        self, changed_keys: list[bytes], slot_states: bytearray | None = None, *, writes: bool, reports: bool = False
+        self,
+        changed_keys: list[bytes],
+        slot_states: bytearray | None = None,
+        *,
+        writes: bool,
+        reports: bool = False,
+        room: int = FAST_REPLY_BYTES_MAX,
     ) -> tuple[Any, ...]:
         """Return the internal structures of this database that the fast path (:mod:`raftkv.fast`) takes as arguments.
 
         The fast path appends each key that it changes to ``changed_keys``, but only with ``reports`` or if the
-        database has a change callback or a JSON index. ``slot_states`` replaces those of the keyspace.
+        database has a change callback or a JSON index. ``slot_states`` replaces those of the keyspace. A reply above
+        ``room`` bytes is left to the general path.
         """
         if writes and not self._buckets:
             self._allocate()
@@ -114,7 +124,7 @@ class Database(WritableDatabase):
             self._dirty if writes else None,
             changed_keys if reports else None,
             keyspace.now_ms,
-            FAST_REPLY_BYTES_MAX,
+            room,
             self.eventual,
             self.awaited,
             self.ledger,
