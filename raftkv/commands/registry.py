@@ -29,6 +29,7 @@ from raftkv.commands.traits import (
     Removes,
     never,
 )
+from raftkv.commands.unlocked_reads import UnlockedReads
 from raftkv.commands.unsupported import alternative_to
 from raftkv.errors import CommandError
 from raftkv.indexes.collection import Collection
@@ -222,6 +223,8 @@ class Context:
     """Whether the command is one of a transaction's, and so cannot be refused and run again by itself."""
     seed: int | None = None
     """Replaces the log index as the seed of :attr:`rng`."""
+    unlocked_reads: UnlockedReads | None = None
+    """Set while a part of a transaction across shards is tried, and while it commits."""
 
     @property
     def db(self) -> Database:

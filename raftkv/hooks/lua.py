@@ -196,6 +196,8 @@ def _version_for(ctx: Context) -> int:
 
 def _reading_context(ctx: Context, keyspace: Keyspace, database: int, caller: Caller | None) -> Context:
     """Return a context with its own random generator, so that a hook does not change what the command draws."""
-    return Context(
+    inner = Context(
         keyspace, database, ctx.index, version=_version_for(ctx), caller=caller, work=ctx.work, growth=ctx.growth
     )
+    inner.seed, inner.unlocked_reads = ctx.seed, ctx.unlocked_reads
+    return inner

@@ -177,7 +177,7 @@ def _changes_verdicts(order: Order) -> bool:
 
 
 def _changes_databases(order: Order) -> bool:
-    """Return whether an order could make a prepared SWAPDB or HISTORY.REVERT fail."""
+    """Return whether an order could make a prepared SWAPDB or HISTORY.REVERT fail, or a write cost more."""
     if isinstance(order, Run):
         return unwrap_script(order.argv or [b""])[0].upper().startswith((b"FT.", b"JSON.", b"HISTORY."))
     return isinstance(order, Copy) and order.indexes is not None
@@ -254,8 +254,9 @@ class Catalog:
         if number is None or isinstance(order, Run) != (number == 0):
             raise CommandError("only shard 0 changes the catalog, and only other shards copy it")
         writers = [part for part in self._host.transactions.prepared.values() if part.writes]
-        covers_databases = any(part.slots is None for part in writers)
-        if (writers and _changes_verdicts(order)) or (covers_databases and _changes_databases(order)):
+        has_trials = bool(self._host.transactions.trials)
+        covers_databases = has_trials or any(part.slots is None for part in writers)
+        if ((writers or has_trials) and _changes_verdicts(order)) or (covers_databases and _changes_databases(order)):
             raise LimitError(LOCKS_HELD, code="TRYAGAIN")
         if isinstance(order, Run):
             return self._run(context, order)

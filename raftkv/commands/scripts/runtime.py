@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha1
 from typing import Any, Final
 
@@ -19,7 +20,8 @@ from raftkv.commands.request_memory import PAIR_BYTES, new_budget
 from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
-from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
+from raftkv.commands.unlocked_reads import UnlockedReads
+from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
@@ -245,12 +247,14 @@ class ScriptRuntime:
         if ctx.monitor is not None and ctx.monitor.clients and argv[0] != SEED:
             ctx.monitor.script_called(ctx.db_index, argv)
         if ctx.keyspace.slot_states is not None:
-            self._slot.check(ctx.keyspace, argv, ctx.version)
+            self._slot.check(ctx.keyspace, argv, ctx.version, ctx.unlocked_reads)
         found = self._direct.get(argv[0])
         if found is None:
             name = argv[0].upper()
             if name == b"TIME":
                 _check_arg_count(argv, 1, 1)
+                if ctx.unlocked_reads is not None and not self._time_us:
+                    self._time_us = ctx.unlocked_reads.read(name, self._next_time_us)
                 return [b"%d" % part for part in divmod(self._time_us or self._next_time_us(), 1_000_000)]
             if (special := _SPECIAL.get(name)) is not None:
                 if special is _publish:
@@ -272,6 +276,9 @@ class ScriptRuntime:
             ctx.out_of_memory = False  # as in Redis: a script that has begun to write is not stopped halfway
         if ctx.keyspace.savepoint is not None or ctx.keyspace.sharing_databases:
             ctx.keyspace.reads_only = not writes
+        if ctx.unlocked_reads is not None and _reads_unlocked(ctx.unlocked_reads, self._command(argv)):
+            call = partial(self._execute, function, argv, cost, writes=False)
+            return ctx.unlocked_reads.read(argv[0].upper(), call, ctx.memory)
         if writes and has_search_indexes(ctx.db):
             return self._execute_indexed(function, argv, cost)
         return self._execute(function, argv, cost, writes=writes)
@@ -344,6 +351,17 @@ class ScriptRuntime:
             return int(caller is None or caller.is_allowed(_declaration_for(argv, ctx.version), argv))
         except CommandError:
             return 0
+
+
+def _reads_unlocked(reads: UnlockedReads, command: Command) -> bool:
+    """Return whether a command reads more than the values of its keys. Raises LimitError if it writes more."""
+    has_keys = bool(command.keys[0]) or command.key_finder is not None
+    if not command.write:
+        return not has_keys or command.group in {"history", "search"}
+    if not has_keys:
+        raise LimitError(f"{command.full_name} cannot run in a script of a transaction across shards; send it alone")
+    reads.reverts |= command.group == "history"
+    return False
 
 
 FAST_COMMANDS: Final = b"""

@@ -9,6 +9,7 @@ that would not help. Only a script that finds its first slot locked is repeated.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import Argv
@@ -22,6 +23,7 @@ from raftkv.commands.slots import (
     single_key_commands,
     slot_keys,
 )
+from raftkv.commands.unlocked_reads import UnlockedReads
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.encoder import encode
 from raftkv.store.keyspace import Keyspace
@@ -51,7 +53,7 @@ class ScriptSlot:
         for slot in self._slots:
             states[slot] = OWNED
 
-    def check(self, keyspace: Keyspace, argv: Argv, version: int) -> None:
+    def check(self, keyspace: Keyspace, argv: Argv, version: int, reads: UnlockedReads | None) -> None:
         """Raise CommandError unless the script may call ``argv`` in cluster version ``version``."""
         if argv[0] in self._single_key and len(argv) > 1 and self.states[key_slot(argv[1])] == OWNED:
             return
@@ -64,22 +66,33 @@ class ScriptSlot:
         slots = {key_slot(key) for key in slot_keys(command, argv)}
         if not slots:
             if self._via_proxy and command is not None:
-                check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None)
+                check = partial(check_sees_all_keys, keyspace, command, argv, self._slots[0] if self._slots else None)
+                if reads is None:
+                    check()
+                else:  # other slots may move before the commit
+                    reads.read(b"all slots", check)
             return
         if not self._slots and len(slots) == 1:
             slot = min(slots)
-            if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:
-                self.refused = slot if self._may_refuse else None
-                raise _locked_error()
-            if not is_served(keyspace, slot):
-                raise LimitError(
-                    "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
-                    "the script is sent to its shard"
-                )
+            if reads is None:
+                self._check_free(keyspace, slot)
+            elif slot not in reads.slots:
+                reads.read(b"slot %d" % slot, partial(self._check_free, keyspace, slot))
+                reads.slots.add(slot)
             self._slots, self.states[slot] = [slot], OWNED
         if any(self.states[slot] != OWNED for slot in slots):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
             raise LimitError(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
+
+    def _check_free(self, keyspace: Keyspace, slot: int) -> None:
+        if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:
+            self.refused = slot if self._may_refuse else None
+            raise _locked_error()
+        if not is_served(keyspace, slot):
+            raise LimitError(
+                "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
+                "the script is sent to its shard"
+            )
 
 
 def _locked_error() -> LimitError:

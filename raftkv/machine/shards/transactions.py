@@ -1,7 +1,7 @@
 """A shard's part in transactions across slots: two-phase commit, with the decision in one participant's log.
 
 ``Prepare`` locks the keys of a part, runs it to see whether it is refused, and rolls it back. ``Commit`` then runs it as
-of the time of ``Prepare``, and cannot be refused. Nothing has changed or seen the keys in between, so that equals running
+it ran then (:mod:`.trials`), and cannot be refused. Nothing has changed or seen the keys in between, so that equals running
 it at the moment of the decision.
 The decider keeps a decision until every participant has committed. So if it has none, the transaction was never decided,
 and ``Resolve`` ensures that it never will be.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
 from typing import Final, Protocol
 
@@ -40,7 +40,8 @@ from raftkv.machine.shards.outcomes import Origin, Outcomes
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum, is_marked
-from raftkv.machine.transactions import admit_transaction, may_be_refused, run_admitted
+from raftkv.machine.shards.trials import Trial, limits_of, reads_of
+from raftkv.machine.transactions import DISCARDED, admit_transaction, may_be_refused, run_admitted
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
@@ -87,6 +88,7 @@ class _Packed(msgspec.Struct, array_like=True):
     committed: dict[ShardNumber, Natural] = {}
     decided_sums: dict[ShardNumber, IdSum] = {}
     committed_sums: dict[ShardNumber, IdSum] = {}
+    trials: list[Trial] = []
 
 
 class Host(Protocol):
@@ -114,6 +116,8 @@ class TransactionState:
         self._host = host
         self.locks = Locks()
         self.prepared: dict[TransactionId, Prepared] = {}
+        self.trials: dict[TransactionId, Trial] = {}
+        """Those of the prepared parts that needed one."""
         self.decisions: dict[TransactionId, Decision] = {}
         """The transactions that this shard has decided, until they are confirmed."""
         self.outcomes = Outcomes()
@@ -198,12 +202,12 @@ class TransactionState:
             return refusal
         if self.lacks_room(order, context.version):
             return Outcome("full")
-        slots = None if claim.is_everything else sorted(claim.slots)
-        keys = None if claim.keys is None else sorted(claim.keys)
         put_backs = [] if known is None else known.put_backs
-        prepared = Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs)
+        prepared = Prepared(order, time_ms, context.out_of_memory, None, None, claim.writes, put_backs)
         self._lock(prepared, claim)
         measured = self._try_part(context, order, time_ms)
+        if not self._lock_undeclared(context.keyspace, prepared, claim):
+            return self._abort(context, order.id)
         if self._host.runner.growth.ceiling is not None:
             prepared.reserved_bytes = measured + _unmeasured_bytes(context.keyspace, order.part, context.version)
         return Outcome("prepared", time_ms=time_ms)
@@ -369,11 +373,18 @@ class TransactionState:
         commands = with_causes(part.commands, part.causes)
         if aborted:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
-        found = self._execute(context, order, commands, time_ms, out_of_memory=out_of_memory)
+        trial = self.trials.get(order.id) if isinstance(order, orders.Prepare) else None
+        with nullcontext() if trial is None else limits_of(trial, context, runner.growth):
+            found = self._execute(context, order, commands, time_ms, trial, out_of_memory=out_of_memory)
         if isinstance(found, CommandError) and isinstance(order, orders.Prepare):
-            # Something has changed since the trial. The other parts commit, so this one runs without a savepoint.
-            with _limits_lifted(context):
-                found = self._execute(context, order, commands, time_ms, out_of_memory=False)
+            if _affects_writes(context, part):
+                # It was prepared without a trial, or an index has become more costly. The other parts commit, so this
+                # one runs without a savepoint.
+                with _limits_lifted(context):
+                    found = self._execute(context, order, commands, time_ms, trial, out_of_memory=False)
+            else:
+                code, _, message = found.message.removeprefix(DISCARDED).partition(" ")
+                found = [CommandError(message, code=code)] * len(commands)
         if isinstance(found, CommandError):
             raise found
         if runner.stepper is not None and isinstance(order, orders.Prepare):
@@ -394,6 +405,7 @@ class TransactionState:
         order: orders.Prepare | orders.Decide,
         commands: Sequence[Argv],
         time_ms: int,
+        trial: Trial | None,
         *,
         out_of_memory: bool,
         lifts_alarm: bool = True,
@@ -405,12 +417,13 @@ class TransactionState:
         if lifts_alarm := lifts_alarm and runner.refusal is not None and order.id in self.prepared:
             runner.set_refusal(None)
         try:
-            with _random_values(context, order.id):
+            reads = nullcontext(commands) if trial is None else reads_of(trial, context, commands)
+            with _random_values(context, order.id), reads as repeatable:
                 return run_admitted(
                     self._host,
                     context,
-                    commands,
-                    encode_commands(commands),
+                    repeatable,
+                    encode_commands(repeatable),
                     all_or_nothing=part.all_or_nothing,
                     reply_bytes_max=REPLY_BYTES_MAX,
                 )
@@ -423,26 +436,47 @@ class TransactionState:
         """Run a part that has its locks, roll it back, and return the growth that was counted. If it is refused, abort
         it and raise the error.
         """
+        first_round = self.trials.pop(order.id, None)
         if not _needs_trial(context, order.part) or (savepoint := atomicity.begin(context)) is None:
             return 0
-        growth = self._host.runner.growth
-        grown_before = growth.grown
+        growth, library = self._host.runner.growth, context.keyspace.library
+        grown_before, free = growth.grown, None if growth.ceiling is None else growth.ceiling - growth.grown
+        trial = Trial(order.id, context.keyspace.job_limits, free, slots=first_round.slots if first_round else [])
         reporters = context.monitor, context.on_denied, context.on_caught_error
         context.monitor = context.on_denied = context.on_caught_error = None
         found = self._execute(
-            context, order, order.part.commands, time_ms, out_of_memory=context.out_of_memory, lifts_alarm=False
+            context, order, order.part.commands, time_ms, trial, out_of_memory=context.out_of_memory, lifts_alarm=False
         )
         context.monitor, context.on_denied, context.on_caught_error = reporters
-        added = max(growth.grown - grown_before, 0)
+        added, time_us = max(growth.grown - grown_before, 0), library.time_us
         savepoint.roll_back()
         if isinstance(found, CommandError):
             self._abort(context, order.id)
             raise found
+        self.trials[order.id], library.time_us = trial, time_us  # no other script may get the same time
         return added
+
+    def _lock_undeclared(self, keyspace: Keyspace, prepared: Prepared, claim: Claim) -> bool:
+        """Lock what the trial has used beyond ``claim``. Return False if that is taken."""
+        order = prepared.order
+        trial = self.trials.get(order.id)
+        if trial is None or claim.is_everything or order.decider == self._host.shards.number:  # Decide can be refused
+            return True
+        if trial.reverts:  # history is not trimmed while all slots are locked
+            claim = EVERYTHING
+        elif trial.slots:
+            claim = claim.union(Claim(frozenset(trial.slots), None, claim.writes))
+        else:
+            return True
+        if self.locks.refuses(keyspace, claim, order.id) or (trial.reverts and keyspace.rebalancing):
+            return False
+        self._lock(prepared, claim)
+        return True
 
     def _end(self, context: Context, transaction: TransactionId, replies: list[bytes] | None) -> None:
         self.outcomes.record(transaction, replies, context.now_ms)
         if (prepared := self.prepared.pop(transaction, None)) is not None:
+            self.trials.pop(transaction, None)
             self.locks.release(context.keyspace, transaction, self._claims.pop(transaction))
             if prepared.put_backs:
                 for database, undo in prepared.put_backs:
@@ -452,6 +486,8 @@ class TransactionState:
 
     def _lock(self, prepared: Prepared, claim: Claim) -> None:
         transaction = prepared.order.id
+        prepared.slots = None if claim.is_everything else sorted(claim.slots)
+        prepared.keys = None if claim.keys is None else sorted(claim.keys)
         self.prepared[transaction], self._claims[transaction] = prepared, claim
         self.locks.acquire(self._host.keyspace, transaction, claim)
 
@@ -486,7 +522,7 @@ class TransactionState:
     def _sums(self) -> tuple[dict[int, IdSum], ...]:
         """Empty sums are left out, which gives the digests and snapshots of cluster version 10."""
         sums = self.decided_sums, self.committed_sums
-        return sums if any(sums) else ()
+        return sums if any(sums) or self.trials else ()
 
     @property
     def checksum(self) -> int:
@@ -496,7 +532,8 @@ class TransactionState:
 
     def packed(self) -> bytes:
         counts = dict(self.decided), dict(self.committed), *self._sums
-        state = [*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts
+        trials = [[*self.trials.values()]] if self.trials else []
+        state = [*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts, *trials
         return encode_msgpack(state) if any(state) else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
@@ -510,7 +547,7 @@ class TransactionState:
             raise InvariantError("the transactions of the snapshot are damaged: one uses a missing database")
         for table in (self.locks.by_slot, self.prepared, self.decisions, self._claims, self._by_request):
             table.clear()
-        self.outcomes = Outcomes(state.origins)
+        self.outcomes, self.trials = Outcomes(state.origins), {trial.id: trial for trial in state.trials}
         self.decided, self.committed = Counter(state.decided), Counter(state.committed)
         self.decided_sums, self.committed_sums = state.decided_sums, state.committed_sums
         for item in state.prepared:
@@ -555,8 +592,10 @@ def _without_large_replies(context: Context, part: Part, replies: list[Reply]) -
 
 def _needs_trial(context: Context, part: Part) -> bool:
     """Return whether a part might be refused, and a write of its transaction depends on that."""
-    if not may_be_refused(context, part.commands, REPLY_BYTES_MAX):
-        return False
+    return may_be_refused(context, part.commands, REPLY_BYTES_MAX) and _affects_writes(context, part)
+
+
+def _affects_writes(context: Context, part: Part) -> bool:
     return part.all_or_nothing or has_writes(part, context.version)
 
 

@@ -190,13 +190,15 @@ def test_a_limit_that_comes_after_prepare_does_not_refuse_commit(shard):
     assert shard.order(Commit(attempt(1))).replies == [b":1\r\n", b"*1\r\n:1\r\n"]
 
 
-def test_a_hook_that_changes_its_verdict_after_prepare_does_not_refuse_commit():
+def test_a_hook_does_not_refuse_the_commit_of_a_part_from_before_an_upgrade():
     shard = ShardMachine(0)
+    shard.version = V10
     guard = "if redis.call('DBSIZE') > 0 then return redis.error_reply('closed') end"
     shard.apply(catalog_group(Run(0, to_argv(library(guard=guard)))))
     shard.apply(catalog_group(Run(0, as_unrestricted(to_argv("HOOK.ADD h a BEFORE guard"), LATEST))))
     name = TransactionId(b"origin", 1, shard.now_ms)
     shard.apply(transaction_group(Prepare(name, 0, Part(0, [to_argv("SET a 1")]), 2, 1, 1000, revision=1)))
+    shard.version = LATEST
     assert shard.run("SET other 1") == ["OK"]
     shard.apply(transaction_group(Commit(name)))
     assert shard.read("GET a") == b"1"

@@ -237,9 +237,9 @@ def test_a_part_reserves_what_its_trial_has_added(shard, line, old, new):
 )
 def test_replies_that_outgrow_their_limit_after_prepare(monkeypatch, shard, version, expected):
     monkeypatch.setattr("raftkv.machine.shards.transactions.REPLY_BYTES_MAX", 100)
-    shard.version = version
     grow = "redis.call('SET',KEYS[1],string.rep('x',200*redis.call('DBSIZE')));return(redis.call('GET',KEYS[1]))"
     assert shard.prepare(1, f"EVAL {grow} 1 a", "GET a", "INCR n").state == "prepared"
+    shard.version = version  # only a part of cluster version 10 has had no trial
     shard.run("SET other 1")
     replies = shard.order(Commit(attempt(1))).replies
     assert [reply[: len(start)] for reply, start in zip(replies, expected, strict=True)] == expected
