@@ -1,4 +1,5 @@
 """The control commands of transactions across slots. In the log, an order is the command ``transactions <msgpack>``.
+From cluster version 11, a further argument may limit the size of its replies.
 
 A transaction is ``Prepare`` on every shard but one, ``Decide`` on that one (the *decider*; the commit point), ``Commit``
 on the others, and ``Confirm`` on the decider. Before ``Decide`` it can end with ``Abort``, which only the coordinator or
@@ -151,9 +152,15 @@ class Confirm(_Order, frozen=True):
     finished: list[tuple[TransactionId, bytes]]
 
 
-TransactionOrder: TypeAlias = Prepare | Decide | Commit | Abort | Resolve | Confirm
+class Forget(_Order, frozen=True):
+    """Drops the large replies of transactions whose coordinator needs them no longer. It needs cluster version 11."""
+
+    finished: list[TransactionId]
+
+
+TransactionOrder: TypeAlias = Prepare | Decide | Commit | Abort | Resolve | Confirm | Forget
 State: TypeAlias = Literal[
-    "prepared", "committed", "aborted", "forgotten", "repeated", "changed", "locked", "full", "moved"
+    "prepared", "committed", "aborted", "forgotten", "repeated", "changed", "locked", "full", "moved", "large", "unread"
 ]
 
 
@@ -171,6 +178,8 @@ class Outcome(Struct, frozen=True, array_like=True):
     locked     Another transaction holds a lock, or ``slot`` is moving.
     full       Other transactions have reserved the free memory.
     moved      ``slot`` belongs to ``shard``, as far as this shard knows.
+    large      The replies or values exceed the coordinator's allowance, and this attempt will never commit.
+    unread     The part cannot be read outside the log. Only an order with an allowance gets these two.
     =========  ==========================================================================================
     """
 
@@ -186,9 +195,9 @@ class Outcome(Struct, frozen=True, array_like=True):
 _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 
-def transaction_group(order: TransactionOrder) -> Group:
-    """Build the log record of an order."""
-    return control_group(TRANSACTIONS, encode_msgpack(order))
+def transaction_group(order: TransactionOrder, allowance: int = 0) -> Group:
+    """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given."""
+    return control_group(TRANSACTIONS, encode_msgpack(order), *([b"%d" % allowance] if allowance else ()))
 
 
 def decode_order(data: bytes) -> TransactionOrder:

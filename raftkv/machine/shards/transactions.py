@@ -20,7 +20,9 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands import atomicity
+from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
@@ -30,13 +32,13 @@ from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.effects import with_causes
 from raftkv.machine.growth import ARGUMENT_OVERHEAD_BYTES
 from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
-from raftkv.machine.runner import Runner
+from raftkv.machine.runner import Runner, reply_too_large
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards import admission
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
-from raftkv.machine.shards.outcomes import Origin, Outcomes
+from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES, Origin, Outcomes, large_size
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum, is_marked
@@ -91,6 +93,14 @@ class _Packed(msgspec.Struct, array_like=True):
     trials: list[Trial] = []
 
 
+class NoRoomError(CommandError):
+    """A part is declined because of the size of its replies, but another attempt may have room for them."""
+
+    def __init__(self, state: orders.State) -> None:
+        super().__init__(state)
+        self.outcome = Outcome(state)
+
+
 class Host(Protocol):
     """The parts of the state machine that a transaction across slots uses."""
 
@@ -130,6 +140,8 @@ class TransactionState:
         """The checksums of the same transactions, which differ if both shards have lost equally many."""
         self._claims: dict[Hashable, Claim] = {}
         self._by_request: dict[Hashable, Decision] = {}
+        self._large_decisions: dict[tuple[bytes, int], int] = {}
+        """Like :attr:`Outcomes.large`. A decision shares its replies with an outcome, but may outlive it."""
         self.listeners: list[Callable[[], None]] = []
         """Called after locks were released or decisions confirmed. They must not change replicated state."""
 
@@ -164,14 +176,20 @@ class TransactionState:
         return self._host.shards.number is not None
 
     def apply(self, context: Context, args: Argv) -> Reply:
-        order = orders.decode_order(args[0] if len(args) == 1 else b"")
+        order = orders.decode_order(args[0] if len(args) in {1, 2} else b"")
         if not self._can_take_part(context):
             raise CommandError("a transaction across slots needs a shard of cluster version 10; upgrade this shard")
+        try:
+            return encode_msgpack(self._apply(context, order, parse_int(args[1], low=1) if args[1:] else 0))
+        except NoRoomError as error:
+            return encode_msgpack(error.outcome)
+
+    def _apply(self, context: Context, order: orders.TransactionOrder, allowance: int) -> Outcome:
         match order:
             case orders.Prepare():
-                outcome = self._prepare(context, order)
+                outcome = self._prepare(context, order, allowance)
             case orders.Decide():
-                outcome = self._decide(context, order)
+                outcome = self._decide(context, order, allowance)
             case orders.Commit():
                 outcome = self._commit(context, order.id)
             case orders.Abort():
@@ -180,14 +198,18 @@ class TransactionState:
                 outcome = self._ending_of(context, order.id) or self._abort(context, order.id)
             case orders.Confirm():
                 outcome = self._confirm(context, order)
-        return encode_msgpack(outcome)
+            case orders.Forget():
+                for transaction in order.finished:
+                    self.outcomes.forget(transaction)
+                outcome = Outcome("committed", time_ms=context.now_ms)
+        return outcome
 
     def _ending_of(self, context: Context, transaction: TransactionId) -> Outcome | None:
         if (decision := self.decisions.get(transaction)) is not None:
             return Outcome("committed", decision.replies, context.now_ms, decision.index)
         return None if transaction in self.prepared else self.outcomes.find(transaction, context.now_ms)
 
-    def _prepare(self, context: Context, order: orders.Prepare) -> Outcome:
+    def _prepare(self, context: Context, order: orders.Prepare, allowance: int) -> Outcome:
         self.outcomes.acknowledge(order.id, order.finished_below, context.now_ms)
         known = self.prepared.get(order.id)
         if known is not None and order.round <= known.order.round:
@@ -205,24 +227,24 @@ class TransactionState:
         put_backs = [] if known is None else known.put_backs
         prepared = Prepared(order, time_ms, context.out_of_memory, None, None, claim.writes, put_backs)
         self._lock(prepared, claim)
-        measured = self._try_part(context, order, time_ms)
+        measured = self._try_part(context, order, time_ms, allowance)
         if not self._lock_undeclared(context.keyspace, prepared, claim):
             return self._abort(context, order.id)
         if self._host.runner.growth.ceiling is not None:
             prepared.reserved_bytes = measured + _unmeasured_bytes(context.keyspace, order.part, context.version)
         return Outcome("prepared", time_ms=time_ms)
 
-    def _decide(self, context: Context, order: orders.Decide) -> Outcome:
+    def _decide(self, context: Context, order: orders.Decide, allowance: int) -> Outcome:
         self.outcomes.acknowledge(order.id, order.finished_below, context.now_ms)
         if (ending := self._ending_of(context, order.id)) is not None:
             return ending
         try:
-            return self._try_decide(context, order)
+            return self._try_decide(context, order, allowance)
         except CommandError:
             self._abort(context, order.id)
             raise
 
-    def _try_decide(self, context: Context, order: orders.Decide) -> Outcome:
+    def _try_decide(self, context: Context, order: orders.Decide, allowance: int) -> Outcome:
         """Commit the transaction, or else abort it, so that no copy of the order can commit it later."""
         self._step_into(order.part)
         claim, time_ms, once = self._claim(context, order), order.at_ms or context.now_ms, order.once
@@ -235,7 +257,9 @@ class TransactionState:
             return refusal
         if once is not None:
             self._host.idempotency.make_space(once.capacity, context.now_ms)
-        replies = self._run(context, order, time_ms, {}, out_of_memory=context.out_of_memory)
+        self.trials.pop(order.id, None)
+        with self._reply_room(context, allowance) as room:
+            replies = self._run(context, order, time_ms, {}, room, out_of_memory=context.out_of_memory)
         for shard in order.others:
             self.decided[shard] += 1
             _add_to_sum(context, self.decided_sums, shard, order.id)
@@ -274,7 +298,9 @@ class TransactionState:
         aborted = {} if stepper is None else stepper.admit_each(commands)
         if aborted and (order.part.all_or_nothing or len(commands) in aborted):  # the cause may be any of the commands
             aborted = dict.fromkeys(range(len(commands)), aborted[min(aborted)])
-        replies = self._run(context, order, prepared.time_ms, aborted, out_of_memory=prepared.out_of_memory)
+        replies = self._run(
+            context, order, prepared.time_ms, aborted, REPLY_BYTES_MAX, out_of_memory=prepared.out_of_memory
+        )
         return Outcome("committed", replies, context.now_ms, context.index)
 
     def _abort(self, context: Context, transaction: TransactionId) -> Outcome:
@@ -287,6 +313,7 @@ class TransactionState:
         for transaction, reply in order.finished:
             if (decision := self.decisions.pop(transaction, None)) is None:
                 continue
+            self._large_decisions.pop((transaction.origin, transaction.sequence), None)
             self._by_request.pop(_request_of(decision), None)
             if decision.session is not None:
                 host.sessions.store_late_reply(decision.session, (reply, reply), now_ms)
@@ -356,12 +383,31 @@ class TransactionState:
         if stepper is not None and part.commands and (refusal := stepper.admit(part.commands)) is not None:
             raise refusal
 
+    @contextmanager
+    def _reply_room(self, context: Context, allowance: int) -> Iterator[int]:
+        """Yield the size that the replies of an undecided part may have, and raise NoRoomError in place of its refusal
+        if it can get more. The replies that this shard keeps for all coordinators share half of its spare RAM.
+        """
+        room, is_crowded = min(allowance or REPLY_BYTES_MAX, REPLY_BYTES_MAX), False
+        if (memory := new_budget(context)) is not None:
+            kept = sum((self.outcomes.large | self._large_decisions).values())
+            kept += sum([trial.kept_bytes for trial in self.trials.values()])
+            if (free := max(memory.spare // 2 - kept, SMALL_REPLY_BYTES)) < room:
+                room, is_crowded = free, kept > memory.spare // 32
+        try:
+            yield room
+        except CommandError as error:
+            if (is_crowded or room == allowance) and error.message == f"{DISCARDED}{reply_too_large(room)}":
+                raise NoRoomError("full" if is_crowded else "large") from None
+            raise
+
     def _run(
         self,
         context: Context,
         order: orders.Prepare | orders.Decide,
         time_ms: int,
         aborted: Mapping[int, CommandError],
+        room: int,
         *,
         out_of_memory: bool,
     ) -> list[bytes]:
@@ -373,15 +419,15 @@ class TransactionState:
         commands = with_causes(part.commands, part.causes)
         if aborted:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
-        trial = self.trials.get(order.id) if isinstance(order, orders.Prepare) else None
+        trial = self.trials.get(order.id)
         with nullcontext() if trial is None else limits_of(trial, context, runner.growth):
-            found = self._execute(context, order, commands, time_ms, trial, out_of_memory=out_of_memory)
+            found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=out_of_memory)
         if isinstance(found, CommandError) and isinstance(order, orders.Prepare):
             if _affects_writes(context, part):
                 # It was prepared without a trial, or an index has become more costly. The other parts commit, so this
                 # one runs without a savepoint.
                 with _limits_lifted(context):
-                    found = self._execute(context, order, commands, time_ms, trial, out_of_memory=False)
+                    found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=False)
             else:
                 code, _, message = found.message.removeprefix(DISCARDED).partition(" ")
                 found = [CommandError(message, code=code)] * len(commands)
@@ -406,6 +452,7 @@ class TransactionState:
         commands: Sequence[Argv],
         time_ms: int,
         trial: Trial | None,
+        room: int,
         *,
         out_of_memory: bool,
         lifts_alarm: bool = True,
@@ -425,34 +472,37 @@ class TransactionState:
                     repeatable,
                     encode_commands(repeatable),
                     all_or_nothing=part.all_or_nothing,
-                    reply_bytes_max=REPLY_BYTES_MAX,
+                    reply_bytes_max=room,
                 )
         finally:
             keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
             if lifts_alarm:
                 runner.set_refusal(refusal)
 
-    def _try_part(self, context: Context, order: orders.Prepare, time_ms: int) -> int:
+    def _try_part(self, context: Context, order: orders.Prepare, time_ms: int, allowance: int) -> int:
         """Run a part that has its locks, roll it back, and return the growth that was counted. If it is refused, abort
         it and raise the error.
         """
         first_round = self.trials.pop(order.id, None)
-        if not _needs_trial(context, order.part) or (savepoint := atomicity.begin(context)) is None:
+        if not _needs_trial(context, order.part, allowance) or (savepoint := atomicity.begin(context)) is None:
             return 0
         growth, library = self._host.runner.growth, context.keyspace.library
         grown_before, free = growth.grown, None if growth.ceiling is None else growth.ceiling - growth.grown
         trial = Trial(order.id, context.keyspace.job_limits, free, slots=first_round.slots if first_round else [])
         reporters = context.monitor, context.on_denied, context.on_caught_error
         context.monitor = context.on_denied = context.on_caught_error = None
-        found = self._execute(
-            context, order, order.part.commands, time_ms, trial, out_of_memory=context.out_of_memory, lifts_alarm=False
-        )
-        context.monitor, context.on_denied, context.on_caught_error = reporters
-        added, time_us = max(growth.grown - grown_before, 0), library.time_us
-        savepoint.roll_back()
-        if isinstance(found, CommandError):
-            self._abort(context, order.id)
-            raise found
+        with self._reply_room(context, allowance) as room:
+            commands, is_full = order.part.commands, context.out_of_memory
+            found = self._execute(
+                context, order, commands, time_ms, trial, room, out_of_memory=is_full, lifts_alarm=False
+            )
+            context.monitor, context.on_denied, context.on_caught_error = reporters
+            added, time_us = max(growth.grown - grown_before, 0), library.time_us
+            savepoint.roll_back()
+            if isinstance(found, CommandError):
+                self._abort(context, order.id)
+                raise found
+        trial.reply_bytes = payload_bytes(found)
         self.trials[order.id], library.time_us = trial, time_us  # no other script may get the same time
         return added
 
@@ -493,6 +543,8 @@ class TransactionState:
 
     def _keep(self, decision: Decision) -> None:
         self.decisions[decision.id] = decision
+        if size := large_size(decision.replies):
+            self._large_decisions[decision.id.origin, decision.id.sequence] = size
         if (request := _request_of(decision)) is not None:
             self._by_request[request] = decision
 
@@ -503,7 +555,7 @@ class TransactionState:
     def needed_keys(self, args: Argv) -> Iterator[tuple[int, bytes]]:
         """Implement :class:`raftkv.machine.components.ReadsKeys`."""
         try:
-            order = orders.decode_order(args[0] if len(args) == 1 else b"")
+            order = orders.decode_order(args[0] if args else b"")
             if isinstance(order, orders.Commit) and order.id in self.prepared:
                 order = self.prepared[order.id].order
             if isinstance(order, orders.Prepare | orders.Decide) and order.part.database < self._database_count:
@@ -547,6 +599,7 @@ class TransactionState:
             raise InvariantError("the transactions of the snapshot are damaged: one uses a missing database")
         for table in (self.locks.by_slot, self.prepared, self.decisions, self._claims, self._by_request):
             table.clear()
+        self._large_decisions.clear()
         self.outcomes, self.trials = Outcomes(state.origins), {trial.id: trial for trial in state.trials}
         self.decided, self.committed = Counter(state.decided), Counter(state.committed)
         self.decided_sums, self.committed_sums = state.decided_sums, state.committed_sums
@@ -590,9 +643,9 @@ def _without_large_replies(context: Context, part: Part, replies: list[Reply]) -
     return kept
 
 
-def _needs_trial(context: Context, part: Part) -> bool:
-    """Return whether a part might be refused, and a write of its transaction depends on that."""
-    return may_be_refused(context, part.commands, REPLY_BYTES_MAX) and _affects_writes(context, part)
+def _needs_trial(context: Context, part: Part, allowance: int) -> bool:
+    """Return whether a part might be refused, and a write or the coordinator's memory depends on that."""
+    return may_be_refused(context, part.commands, REPLY_BYTES_MAX) and (allowance > 0 or _affects_writes(context, part))
 
 
 def _affects_writes(context: Context, part: Part) -> bool:

@@ -36,8 +36,8 @@ class Trial(msgspec.Struct, array_like=True):
     reply_bytes: Natural = 0
 
     @property
-    def read_bytes(self) -> int:
-        return sum(len(result) for results in self.reads.values() for result in results)
+    def kept_bytes(self) -> int:
+        return self.reply_bytes + sum(len(result) for results in self.reads.values() for result in results)
 
 
 @contextmanager

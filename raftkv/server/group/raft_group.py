@@ -154,7 +154,15 @@ class RaftGroup(Component):
         self.tier_switch = TierSwitch(self.tier, self.memory, machine, raft, self.calls, self._versions)
         self.disk_monitor.tier_engine = lambda: disk.tier.engine
         self.shards = ShardService(
-            settings, raft, machine, self._time, submit, lambda: self.memory.free_bytes, self._memory_use, log
+            settings,
+            raft,
+            machine,
+            self._time,
+            submit,
+            lambda: self.memory.free_bytes,
+            self._memory_use,
+            process.clients.memory,
+            log,
         )
         self.catalog = CatalogService(self.shards, self.acl_replicator)
         self.link_reports = LinkReports(raft, clock.monotonic)

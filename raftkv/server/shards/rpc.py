@@ -198,5 +198,5 @@ class Rpc:
         if refusal:  # only a caller that is refused needs it
             address = next((item.peer_address for item in status.members if item.node_id == status.leader_id), "")
         failure = None if error is None else (error.code, error.message, error.definite)
-        body = msgspec.Raw(encode_msgpack(result))
-        return encode_msgpack(_Response(status.term, status.leader_id, address, body, failure, refusal))
+        # These are the fields of a _Response. Encoding the result by itself would copy a large one twice.
+        return encode_msgpack((status.term, status.leader_id, address, result, failure, refusal))

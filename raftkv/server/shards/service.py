@@ -21,7 +21,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.serialization import encode_json
-from raftkv.server.client_state import PendingGroup, PendingRequest
+from raftkv.server.client_state import ClientMemory, PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, Event, GroupEvents
 from raftkv.server.shards.control import ShardControl
 from raftkv.server.shards.identity import LostMove, ShardIdentity
@@ -193,6 +193,7 @@ class ShardService(Shards, Component):
         submit: Callable[[PendingRequest], None],
         free_bytes: Callable[[], int | None],
         memory: Callable[[], Memory],
+        client_memory: ClientMemory,
         log: Logger,
     ) -> None:
         """``time`` is the clock with which the leader stamps entries."""
@@ -226,6 +227,13 @@ class ShardService(Shards, Component):
             saved = (settings.data_dir / REPLACED_FILE).read_bytes()
             control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | None)
         control.rpc.identity.on_replaced = self._save_replaced
+        self._client_memory = control.transactions.allowances.memory = client_memory
+        control.participant.can_send = self._can_send
+        self.apply_settings(settings)
+
+    def _can_send(self, size: int) -> bool:
+        unsent, memory = self.transport.unsent_bytes(), self._client_memory
+        return unsent <= memory.window or unsent + size <= memory.limit
 
     def _save_replaced(self) -> None:
         content = encode_json(self.control.rpc.identity.replaced)
@@ -255,6 +263,7 @@ class ShardService(Shards, Component):
 
     def apply_settings(self, settings: Settings) -> None:
         self._settings = settings
+        self.control.transactions.allowances.reply_bytes_max = settings.client_output_buffer_limit
 
     def step(self) -> None:
         self._described = None

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.util.callbacks import ignore
 
 T = TypeVar("T")
 Done: TypeAlias = Callable[[Any, RaftKVError | None], None]
@@ -27,8 +28,8 @@ class Operation(Generic[T]):
     def __init__(self, start: Callable[[Done], object]) -> None:
         self.start = start
 
-    def __await__(self) -> Generator[Operation[T], T, T]:
-        return (yield self)
+    def __await__(self) -> Generator[Operation[T], list[T], T]:
+        return (yield self).pop()
 
 
 class Task:
@@ -47,9 +48,10 @@ class Task:
         self._steps.close()
 
     def _resume(self, result: object, error: RaftKVError | None) -> None:
-        self._call_later(0, partial(self._advance, result, error))
+        self._call_later(0, partial(self._advance, [result], error))
 
-    def _advance(self, result: object, error: RaftKVError | None) -> None:
+    def _advance(self, result: list[object] | None, error: RaftKVError | None) -> None:
+        """The operation takes its result out of the list, so that the coroutine can free it before its next await."""
         if not self.running:
             return
         try:
@@ -65,7 +67,8 @@ class Task:
 
     def _finish(self, result: object, error: RaftKVError | None) -> None:
         self.cancel()
-        self._done(result, error)
+        done, self._done = self._done, ignore  # a timer may keep this task, and the callback may keep a large result
+        done(result, error)
 
 
 class Signal:

@@ -41,6 +41,10 @@ class _Frames(asyncio.Protocol):
         self._buffer = bytearray()
         self._output: list[bytes] = []
 
+    @property
+    def unsent_bytes(self) -> int:
+        return 0 if self.transport.is_closing() else self.transport.get_write_buffer_size()
+
     def write(self, number: int, payload: bytes) -> None:
         """Send a frame. The small ones of one turn of the event loop share a system call."""
         if not self._output:
@@ -195,10 +199,14 @@ class TunnelTransport:
 
     def accept(self, writer: asyncio.StreamWriter) -> asyncio.Protocol:
         """Return the protocol for a tunnel that another node has opened."""
+        largest = 0
 
         def respond(number: int, response: bytes) -> None:
-            if not frames.transport.is_closing() and frames.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+            nonlocal largest
+            unsent = frames.unsent_bytes
+            if unsent > UNSENT_BYTES_MAX + largest:  # one large response does not show that the caller has stalled
                 frames.transport.abort()
+            largest = max(largest if unsent else 0, len(response))
             frames.write(number, response)
 
         frames: _Frames = _Frames(
@@ -208,6 +216,10 @@ class TunnelTransport:
         )
         self._accepted.add(frames)
         return frames
+
+    def unsent_bytes(self) -> int:
+        """Return the size of the responses that their callers have yet to take."""
+        return sum([frames.unsent_bytes for frames in self._accepted])
 
     def close_idle(self) -> None:
         for target in [target for target, link in self._links.items() if link.is_idle]:

@@ -35,6 +35,7 @@ class Completion:
     def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc) -> None:
         self._replica, self._view, self._rpc = replica, view, rpc
         self._unconfirmed: dict[int, list[tuple[TransactionId, bytes, Callable[[bool], None]]]] = {}
+        self._finished: dict[int, list[TransactionId]] = {}
 
     async def insist(
         self, shard: int, order: orders.TransactionOrder, deadline: float, call_s: float = CALL_S
@@ -79,8 +80,17 @@ class Completion:
         waiting = self._unconfirmed.setdefault(decider, [])
         kept = reply if len(reply) <= SESSION_REPLY_BYTES_MAX else _TOO_LARGE
         waiting.append((decision.id, kept if decision.session or decision.once else b"", done))
-        if len(waiting[-1][1]) * len(waiting) > CONFIRM_BYTES_MAX:
+        if len(reply) * len(waiting) > CONFIRM_BYTES_MAX:
             self._flush(decider)
+
+    def forget(self, shard: int, transaction: TransactionId) -> None:
+        """Let a shard drop large replies. Otherwise it keeps them until this node's next order, or until they expire."""
+        if shard not in self._finished:
+            self._replica.call_later(CONFIRM_S, partial(self._flush_finished, shard))
+        self._finished.setdefault(shard, []).append(transaction)
+
+    def _flush_finished(self, shard: int) -> None:
+        Task(self._replica.call_later, self.insist(shard, orders.Forget(self._finished.pop(shard)), 0))
 
     def _flush(self, decider: int) -> None:
         if not (waiting := self._unconfirmed.pop(decider, None)):

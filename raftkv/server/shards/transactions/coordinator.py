@@ -18,14 +18,15 @@ from xxhash import xxh3_64_digest
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
-from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, LimitError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import marked
 from raftkv.machine.shards.transactions import claim_of_part
-from raftkv.machine.transactions import DISCARDED
+from raftkv.machine.transactions import DISCARDED, discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.routing.retries import Retries
@@ -33,6 +34,7 @@ from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
 from raftkv.server.shards.tasks import Task, gather
+from raftkv.server.shards.transactions.allowances import Allowance, Allowances
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
 from raftkv.server.shards.transactions.messages import (
     CALL_S,
@@ -57,6 +59,8 @@ WORD_BYTES: Final = 100
 """The slowest progress that the timeouts allow for, and what each word of a command counts besides its bytes."""
 SCRIPT_S: Final = 5.0
 """What the timeouts allow for scripts, once an order with one has not been answered in time."""
+TRANSFER_S_MAX: Final = 2.0
+"""The most that they allow for large replies."""
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
@@ -72,6 +76,14 @@ _RESERVED: Final = (
 
 class _RetryError(BusyError):
     """The attempt has aborted, and another may succeed."""
+
+
+class _LargeError(_RetryError):
+    """The attempt has exceeded its allowance."""
+
+
+class _UnreadError(_RetryError):
+    """A part cannot be read outside the log, so the next attempt has all parts measured in the log."""
 
 
 class _ChangedError(RaftKVError):
@@ -112,6 +124,13 @@ class _Attempt:
     """Whether it ends only with the ``Confirm`` that stores that reply."""
     read: dict[int, list[bytes]] | None = None
     """The replies so far by shard, for as long as every part has been read outside the log."""
+    may_read: bool = True
+    allowance: int = 0
+    """The size that its replies may have, or 0 for any. Its values and effects may each have that size too."""
+    used: dict[int, int] = field(default_factory=dict)
+    """How much of that each shard has taken."""
+    keepers: tuple[int, ...] = ()
+    """The shards that may keep large replies for it."""
 
     @property
     def outcome_deadline(self) -> float:
@@ -137,19 +156,43 @@ class TransactionCoordinator:
         self._offset_ms = 0
         """The latest time of any shard, minus this node's monotonic time. Its own wall clock may be wrong."""
         self.counters = TransactionCounters()
+        self.allowances = Allowances(replica)
 
     async def run(self, transaction: Transaction) -> bytes:
         """Return the encoded reply. Raises RaftKVError, which is definite unless the transaction may have committed."""
-        size = sum(WORD_BYTES * len(argv) + sum(map(len, argv)) for argv in transaction.commands)
+        size = _size_of(transaction.commands)
+        allowance = Allowance(self.allowances, size)
+        try:
+            return await self._run(transaction, size, allowance)
+        finally:
+            allowance.release()
+
+    async def _run(self, transaction: Transaction, size: int, allowance: Allowance) -> bytes:
         clock, extra_s = self._replica.clock, size / BYTES_PER_S
         retries = Retries(PAUSES_S, clock.monotonic, clock.monotonic() + transaction.timeout_s + 2 * extra_s)
         hints: dict[int, int] = {}
         is_lookup = transaction.once is not None and not transaction.commands
         refusal: RaftKVError | None = _ChangedError("") if is_lookup else None
+        may_read, is_cramped = True, False
+        if 0 < allowance.size < size:
+            await allowance.wait_for(allowance.size, retries.deadline)
         while True:
-            attempt = self._begin(transaction, retries.deadline, extra_s, hints)
+            if is_cramped:
+                try:
+                    await allowance.grow(retries.deadline)
+                except LimitError as error:
+                    refusal = discarded(error)
+                    if transaction.session is None and transaction.once is None:
+                        return _reply_for(transaction, refusal)
+            transfer_s = min(allowance.size / BYTES_PER_S, TRANSFER_S_MAX) if allowance.is_large else 0
+            attempt = self._begin(transaction, retries.deadline, extra_s + transfer_s, hints)
+            attempt.allowance, attempt.may_read, is_cramped = allowance.size, may_read, False
             try:
                 return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
+            except _LargeError:
+                is_cramped = True
+            except _UnreadError:
+                may_read = False
             except _RetryError as error:
                 # A script keeps its shard from answering. Waiting that long at once would slow every failover.
                 if (
@@ -202,6 +245,8 @@ class TransactionCoordinator:
         """Let the shards drop an attempt's outcomes if no retry can need them, and otherwise leave them to expire."""
         if is_finished:
             del attempt.origin.open[attempt.id.sequence]
+            for shard in attempt.keepers:
+                self._completion.forget(shard, attempt.id)
         elif attempt.origin is self._origin:  # the shards keep the old origin's outcomes until they expire
             self._origin = _Origin(xxh3_64_digest(self._origin.name))
 
@@ -231,7 +276,9 @@ class TransactionCoordinator:
             raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
         if all(self._view.cluster_version(shard) in TRANSACTION_SUMS for shard in (decider, *parts)):
             attempt.id = marked(attempt.id)
-        if plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
+        else:
+            attempt.allowance = 0  # earlier releases know none
+        if attempt.may_read and plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
             attempt.read = {}
         values, at_ms, revision = {}, 0, 0
         # A decider that is already down must not leave all keys of the other shards in doubt.
@@ -244,7 +291,10 @@ class TransactionCoordinator:
         if plan.queries:
             if plan.may_miss_code(revision):
                 await self._replica.barrier()
-            plan.complete({shard: values[shard] for shard in plan.queries}, at_ms)
+            plan.complete({shard: values.pop(shard) for shard in plan.queries}, at_ms)
+            attempt.used.clear()
+            if 0 < attempt.allowance < plan.result_bytes:
+                raise _LargeError("")
             parts = _with_watches(plan.parts, transaction)
             steps = (self._prepare(attempt, shard, parts[shard], at_ms=at_ms) for shard in parts if shard != decider)
             for result in await gather(self._replica.call_later, steps):
@@ -252,6 +302,8 @@ class TransactionCoordinator:
                     raise result
         else:
             at_ms = 0
+        if 0 < attempt.allowance < sum(attempt.used.values()):  # the second round asks all shards at once
+            raise _LargeError("")
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
         return await self._decide(attempt, own, others, plan.layout(), at_ms)
@@ -259,7 +311,7 @@ class TransactionCoordinator:
     async def _refuse(self, attempt: _Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
         transaction = attempt.transaction
-        attempt.decider = self._decider(transaction, attempt.hints) or 0
+        attempt.decider, attempt.allowance = self._decider(transaction, attempt.hints) or 0, 0
         return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0)
 
     # ------------------------------------------------------------ phase one
@@ -292,7 +344,9 @@ class TransactionCoordinator:
     async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
         began = attempt.deadline - attempt.transaction.timeout_s - 2 * attempt.extra_s
-        submission = replace(submission, waited_ms=max(0, int(1000 * (self._replica.clock.monotonic() - began))))
+        waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - began)))
+        left = attempt.allowance and max(attempt.allowance - sum(attempt.used.values()) + attempt.used.get(shard, 0), 1)
+        submission = replace(submission, waited_ms=waited_ms, allowance=left)
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
         except RaftKVError as error:
@@ -305,6 +359,7 @@ class TransactionCoordinator:
             await self._await_leader(shard, attempt.deadline)
             raise _RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
+        attempt.used[shard] = answer.reply_bytes + len(answer.values) + sum(map(len, answer.replies or ()))
         if attempt.read is not None:
             attempt.read = None if answer.replies is None else attempt.read | {shard: answer.replies}
         return answer
@@ -321,6 +376,8 @@ class TransactionCoordinator:
                 return
 
     def _setback(self, attempt: _Attempt, shard: int, outcome: Outcome) -> RaftKVError:
+        if outcome.state in {"large", "unread"}:
+            return _LargeError("") if outcome.state == "large" else _UnreadError("")
         if outcome.state == "changed":
             return _ChangedError("")
         if outcome.state == "moved":
@@ -403,6 +460,8 @@ class TransactionCoordinator:
         reply = await self._completion.commit(
             attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
         )
+        if attempt.allowance and len(reply) > SMALL_REPLY_BYTES:
+            attempt.keepers = attempt.decider, *decision.others
         attempt.is_confirming = has_request = attempt.keeps_outcomes
         if decision.others or has_request:
             done = partial(self._let_go, attempt) if has_request else ignore
@@ -468,6 +527,10 @@ def _with_watches(parts: dict[int, Part], transaction: Transaction) -> dict[int,
         watched[shard].append(key)
     empty = Part(transaction.database)
     return parts | {shard: replace(parts.get(shard, empty), watches=tuple(keys)) for shard, keys in watched.items()}
+
+
+def _size_of(commands: list[list[bytes]]) -> int:
+    return sum(WORD_BYTES * len(argv) + sum(map(len, argv)) for argv in commands)
 
 
 def _is_script(argv: list[bytes]) -> bool:

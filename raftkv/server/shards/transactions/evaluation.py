@@ -93,7 +93,7 @@ class Evaluation:
         """The keys of the running script."""
         self._effects: list[Source] = []
         """Those of the running command."""
-        self._result_bytes = 0
+        self.result_bytes = 0
         self._failure: UnsupportedError | None = None
         """Refuses the transaction once the running script has ended, even if the script has caught the error."""
 
@@ -107,8 +107,10 @@ class Evaluation:
             self._scratch[number].on_change = partial(self._note_change, number)
 
     def close(self) -> None:
-        """Free the values."""
+        """Free the values and effects, because this object is part of reference cycles."""
         self._scratch.drop_values()
+        self._ctx.make_seed = int
+        del self._builder
 
     def run(self, call: Call) -> Step:
         """Run a command of the transaction, add its effects to the parts, and return its reply.
@@ -259,8 +261,8 @@ class Evaluation:
             self._builder.set_cause(self._effects[-1], cause)
 
     def _charge(self, size: int) -> None:
-        self._result_bytes += size
-        if self._result_bytes > RESULT_BYTES_MAX:
+        self.result_bytes += size
+        if self.result_bytes > RESULT_BYTES_MAX:
             raise UnsupportedError(
                 f"the keys are on several shards, and the writes and replies computed from them exceed "
                 f"{RESULT_BYTES_MAX} bytes; nothing was done. To lift the limit, {HASH_TAG_ADVICE}"

@@ -29,6 +29,8 @@ class Submission(Struct, frozen=True, array_like=True):
     """Whether the whole transaction only reads, so that the leader may answer for its part outside the log."""
     waited_ms: Natural = 0
     """The time since the transaction's first attempt began."""
+    allowance: Natural = 0
+    """The size that the part's replies or values may have, or 0 for any (:mod:`.allowances`)."""
 
 
 class Answer(Struct, frozen=True, array_like=True):
@@ -40,6 +42,8 @@ class Answer(Struct, frozen=True, array_like=True):
     """Those of a part that was read outside the log. A ``Decide`` with them was not logged, and never will be."""
     revision: Natural = 0
     """That of the shard's functions and scripts when it read the values."""
+    reply_bytes: Natural = 0
+    """The size of the replies that ``Commit`` will give, if the part was tried."""
 
 
 class Registration(Struct, frozen=True, array_like=True):

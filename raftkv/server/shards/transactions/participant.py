@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -12,8 +13,9 @@ from raftkv.errors import AbortedError, CommandError, RaftKVError
 from raftkv.machine.batch import WATCH, Group
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, transaction_group
-from raftkv.machine.shards.transactions import claim_of_part
+from raftkv.machine.shards.transactions import NoRoomError, claim_of_part
 from raftkv.machine.stepper import QUARANTINED
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_command
@@ -47,11 +49,25 @@ class Participant:
         self.queue = LockQueue(replica, is_in_doubt)
         self.check_caller: Callable[[Caller], None] = lambda _caller: None
         """Raises RaftKVError unless this shard has the same copy of a user."""
+        self.can_send: Callable[[int], bool] = lambda _size: True
+        """Whether an answer of some size fits beside those that other nodes have yet to take."""
         self._rng = Random(replica.run_id)  # noqa: S311 -- for commands such as SRANDMEMBER
         rpc.register_steps(SUBMIT, self._submit)
         rpc.register_steps(WATCH_KEYS, self._watch)
 
     async def _submit(self, submission: Submission) -> Answer:
+        try:
+            return await self._answer(submission)
+        except NoRoomError as error:
+            return Answer(error.outcome)
+
+    def _check_size(self, allowance: int, size: int) -> None:
+        if 0 < allowance < size:
+            raise NoRoomError("large")
+        if allowance and size > SMALL_REPLY_BYTES and not self.can_send(size):
+            raise NoRoomError("aborted")
+
+    async def _answer(self, submission: Submission) -> Answer:
         order, machine = submission.order, self._replica.machine
         if not isinstance(order, orders.Prepare | orders.Decide):
             return Answer(await self._commit(order))
@@ -64,8 +80,10 @@ class Participant:
             raise refusal  # the order itself would take space on the full disk
         if isinstance(order, orders.Prepare) and machine.transactions.lacks_room(order):
             return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log
+        check_size = partial(self._check_size, submission.allowance)
+        allowance = 0 if submission.may_read else submission.allowance  # with one, every replica tries the part
         if order.id in machine.transactions.prepared:  # it has its locks already
-            outcome = await self._commit(order)
+            outcome = await self._commit(order, allowance)
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
             claim = claim_of_part(machine.keyspace, order.part)
@@ -75,23 +93,37 @@ class Participant:
             try:
                 if submission.may_read and isinstance(order, orders.Decide):
                     now_ms = await self._replica.barrier()
-                    if (replies := read_last(machine, order, claim, now_ms, self._rng)) is not None:
+                    if (replies := read_last(machine, order, claim, now_ms, self._rng, check_size)) is not None:
                         return Answer(Outcome("aborted", time_ms=now_ms), replies=replies)
-                outcome = await self._commit(order)
+                    if submission.allowance:
+                        return Answer(Outcome("unread"))
+                outcome = await self._commit(order, allowance)
             finally:
                 release()
-        if submission.may_read and outcome.state == "prepared":
-            return Answer(outcome, replies=read_prepared(machine, order.id, self._rng))
-        if submission.query and outcome.state == "prepared":
-            return await self._read(order.id, submission.query, outcome)
-        return Answer(outcome)
+        return (
+            await self._answer_prepared(submission, order.id, outcome)
+            if outcome.state == "prepared"
+            else Answer(outcome)
+        )
+
+    async def _answer_prepared(self, submission: Submission, transaction: TransactionId, outcome: Outcome) -> Answer:
+        machine, check_size = self._replica.machine, partial(self._check_size, submission.allowance)
+        if submission.may_read:
+            replies = read_prepared(machine, transaction, self._rng, check_size)
+            return Answer(Outcome("unread") if replies is None and submission.allowance else outcome, replies=replies)
+        if submission.query:
+            answer = await self._read(transaction, submission.query, outcome)
+            check_size(len(answer.values))
+            return answer
+        trial = machine.transactions.trials.get(transaction)
+        return Answer(outcome, reply_bytes=0 if trial is None else trial.reply_bytes)
 
     @versioned
     async def _check_version(self, _version: int) -> None:
         """Raise CommandError if this shard is too old to take part in transactions."""
 
-    async def _commit(self, order: orders.TransactionOrder) -> Outcome:
-        return _OUTCOME.decode(_decoded(await self._replica.commit_group(transaction_group(order))))
+    async def _commit(self, order: orders.TransactionOrder, allowance: int = 0) -> Outcome:
+        return _OUTCOME.decode(_decoded(await self._replica.commit_group(transaction_group(order, allowance))))
 
     async def _read(self, transaction: TransactionId, query: bytes, outcome: Outcome) -> Answer:
         """Read outside the log. While this replica has the locks, it has the values that they protect."""

@@ -51,6 +51,8 @@ class TransactionPlan:
         """By shard, without watches. A transaction that needs no shard has an empty part on ``home``."""
         self.queries: dict[int, bytes] = {}
         """By shard, the query for :func:`.values.read_values`. If there is any, the parts are only for locking."""
+        self.result_bytes = 0
+        """The size of the effects and replies that :meth:`complete` has computed."""
         self.only_reads = all(call.command is not None and "readonly" in call.command.flags for call in calls)
         self.locks_everything = any(call.command and call.shards and not call.keys for call in calls)
         builder = PartsBuilder(transaction.database, self._shards)
@@ -102,7 +104,7 @@ class TransactionPlan:
                 evaluation.run(call) if at in gathering.computed and isinstance(call, Call) else _place(builder, call)
                 for at, call in enumerate(self._calls)
             ]
-        self.parts = builder.parts()
+        self.parts, self.result_bytes = builder.parts(), evaluation.result_bytes
 
     def layout(self) -> bytes:
         """Return how to build the reply from those of the final parts (:mod:`.replies`)."""

@@ -6,10 +6,12 @@ how to refuse it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from random import Random
+from typing import TypeAlias
 
 from raftkv.commands.registry import Context
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import RemoteDatabase
@@ -17,12 +19,18 @@ from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.transaction_orders import Decide, Prepare, TransactionId
 from raftkv.machine.shards.transactions import REPLY_BYTES_MAX
 from raftkv.protocol.encoder import encode
-from raftkv.protocol.sizes import exceeds
+from raftkv.protocol.sizes import payload_bytes
 from raftkv.store.cold import is_cold
 from raftkv.store.slots import LOCKED, OWNED
+from raftkv.util.callbacks import ignore
+
+SizeCheck: TypeAlias = Callable[[int], None]
+"""Is told the size of the replies before they are encoded, and may raise an error."""
 
 
-def read_prepared(machine: StateMachine, transaction: TransactionId, rng: Random) -> list[bytes] | None:
+def read_prepared(
+    machine: StateMachine, transaction: TransactionId, rng: Random, check_size: SizeCheck = ignore
+) -> list[bytes] | None:
     """Return the replies that ``Commit`` would give."""
     prepared = machine.transactions.prepared.get(transaction)
     if prepared is None or prepared.keys is None:
@@ -31,12 +39,14 @@ def read_prepared(machine: StateMachine, transaction: TransactionId, rng: Random
     keyspace = context.keyspace
     later_ms, keyspace.now_ms = keyspace.now_ms, prepared.time_ms  # expiry leaves locked keys alone
     try:
-        return _run(machine, context, prepared.order, prepared.keys)
+        return _run(machine, context, prepared.order, prepared.keys, check_size)
     finally:
         keyspace.now_ms = later_ms
 
 
-def read_last(machine: StateMachine, order: Decide, claim: Claim, now_ms: int, rng: Random) -> list[bytes] | None:
+def read_last(
+    machine: StateMachine, order: Decide, claim: Claim, now_ms: int, rng: Random, check_size: SizeCheck = ignore
+) -> list[bytes] | None:
     """Return the replies that ``Decide`` would give. Call it after a read barrier, which gives ``now_ms``."""
     context, state = machine.read_context(now_ms, rng), machine.transactions
     keyspace, states = context.keyspace, context.keyspace.slot_states
@@ -44,7 +54,7 @@ def read_last(machine: StateMachine, order: Decide, claim: Claim, now_ms: int, r
         return None
     if state.locks.refuses(keyspace, claim) or has_ended(machine, order.id):
         return None
-    return _run(machine, context, order, claim.keys)
+    return _run(machine, context, order, claim.keys, check_size)
 
 
 def has_ended(machine: StateMachine, transaction: TransactionId) -> bool:
@@ -52,7 +62,9 @@ def has_ended(machine: StateMachine, transaction: TransactionId) -> bool:
     return machine.transactions.outcomes.find(transaction, machine.stamp_ms) is not None
 
 
-def _run(machine: StateMachine, context: Context, order: Prepare | Decide, keys: Iterable[bytes]) -> list[bytes] | None:
+def _run(
+    machine: StateMachine, context: Context, order: Prepare | Decide, keys: Iterable[bytes], check_size: SizeCheck
+) -> list[bytes] | None:
     part, runner, keyspace = order.part, machine.runner, context.keyspace
     if not machine.shards.is_valid or part.database >= machine.database_count:
         return None
@@ -61,11 +73,17 @@ def _run(machine: StateMachine, context: Context, order: Prepare | Decide, keys:
         return None  # the log fetches cold values without blocking
     if not all(command is not None and "readonly" in command.flags for command in map(data_command, part.commands)):
         return None
+    memory = new_budget(context) if len(part.commands) > 1 else None
     guard, runner.guard = runner.guard, None  # it allows only one slot
     try:
-        replies = machine.run(context, part.database, part.commands)
+        replies, size = [], 0
+        for argv in part.commands:
+            replies += machine.run(context, part.database, [argv])
+            check_size(size := size + payload_bytes(replies[-1]))
+            if size > REPLY_BYTES_MAX or (memory is not None and memory.hold_replies(replies[-1:])):
+                return None
     finally:
         runner.guard = guard
-    if keyspace.observed_expiry_ms > machine.stamp_ms or exceeds(replies, REPLY_BYTES_MAX):
+    if keyspace.observed_expiry_ms > machine.stamp_ms:
         return None  # a reply may reveal an expiry only once the log implies it
     return [encode(reply, order.proto) for reply in replies]

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from raftkv.errors import PartialError
-from raftkv.fast import split_replies
+from raftkv.fast import advance_replies
 from raftkv.protocol.encoder import encode
 from raftkv.serialization import encode_msgpack
 
@@ -49,6 +49,8 @@ class Merged(Struct, array_like=True, omit_defaults=True, gc=False):
 Step: TypeAlias = bytes | Merged
 """The reply to one command: already encoded, or to be merged."""
 
+_VIEW_BYTES: Final = 200
+"""The size of a memoryview."""
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[bool, list[Step]])
 
 
@@ -65,8 +67,8 @@ def constant_layout(reply: bytes) -> bytes:
 def assemble(layout: bytes, replies: Mapping[int, Sequence[bytes]]) -> bytes:
     """Return the client's encoded reply. ``replies`` has, by shard, the encoded reply to each command of its part."""
     is_multi, steps = _DECODER.decode(layout)
-    body = b"".join([step if isinstance(step, bytes) else _merge(step, replies) for step in steps])
-    return b"*%d\r\n%b" % (len(steps), body) if is_multi else body
+    merged = [step if isinstance(step, bytes) else _merge(step, replies) for step in steps]
+    return b"".join([b"*%d\r\n" % len(steps), *merged] if is_multi else merged)
 
 
 def _merge(step: Merged, replies: Mapping[int, Sequence[bytes]]) -> bytes:
@@ -82,13 +84,14 @@ def _merge(step: Merged, replies: Mapping[int, Sequence[bytes]]) -> bytes:
 
 
 def _in_key_order(arrays: list[bytes], order: list[int]) -> bytes:
-    items = []
-    for array in arrays:
-        header, _, body = array.partition(b"\r\n")
-        split = split_replies(body, [1] * int(header[1:]))
-        assert split is not None
-        items.append(iter(split))
-    return b"*%d\r\n%b" % (len(order), b"".join([next(items[source]) for source in order]))
+    """Copy each item only once, because the arrays may take much of the node's memory."""
+    views, offsets = [*map(memoryview, arrays)], [array.index(b"\n") + 1 for array in arrays]
+    pieces: list[bytes | memoryview] = [b"*%d\r\n" % len(order)]
+    for source in order:
+        start = offsets[source]
+        offsets[source] = end = advance_replies(arrays[source], start, 1)[0]
+        pieces.append((views if end - start > _VIEW_BYTES else arrays)[source][start:end])
+    return b"".join(pieces)
 
 
 def _streams(replies: list[bytes], _order: list[int]) -> bytes:
