@@ -213,6 +213,7 @@ class Exchange(Delivery):
 
     def _end(self, replies: bytes, error: RaftKVError | None) -> None:
         self.outcome = replies, error
+        self.on_sent = self.is_final = None  # a reference cycle would keep the replies
         if error is None or error.definite:
             self._release_session(len(replies))
         else:

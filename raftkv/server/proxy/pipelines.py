@@ -18,22 +18,25 @@ from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, all_commands
 from raftkv.commands.slots import writes_prefix
-from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import merge_replies, split_by_shard
 from raftkv.fast.plain_proxy import Part
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, SharedBatch, resolve
+from raftkv.server.client_state import SMALL_BYTES, Client, PendingRequest, ResolvedCommand, SharedBatch, resolve
 from raftkv.server.connections import transact
+from raftkv.server.proxy.collected import no_room_error
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.exchange import Exchange
+from raftkv.server.proxy.exchange import Exchange, lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
+from raftkv.server.proxy.upstream import TOO_LARGE
 from raftkv.server.telemetry import contain, containment
 from raftkv.store.slots import key_slot
 
 STRAGGLER_S: Final = 0.1
 """How long the clients of a shared batch wait for a shard that only others need."""
+IN_TURN_S: Final = 2.0
+"""How long the reads of a failed batch are repeated one by one. The rest then start together, as their shard may be down."""
 
 
 @cache
@@ -54,6 +57,7 @@ class Scatter:
         "_answers",
         "_done",
         "_errors",
+        "_held_bytes",
         "_missing",
         "_order",
         "_parts",
@@ -76,6 +80,7 @@ class Scatter:
         self._timer: asyncio.TimerHandle | None = None
         self._rows: list[_Row] | None = None
         """The unfinished rows, once they continue separately."""
+        self._held_bytes = 0
         self._errors: dict[int, RaftKVError] = {}
         """Why a part was not answered in full."""
 
@@ -121,9 +126,21 @@ class Scatter:
             self._router.spawn(self._continue(index, exchange))
             return
         replies, error = exchange.outcome
+        if (size := self._held_bytes + len(replies)) > SMALL_BYTES and (refusal := self._hold(index, size)):
+            replies, error = b"", refusal
+        self._held_bytes += len(replies)
         if error is not None:
             self._errors[index] = error
         self._store(index, replies)
+
+    def _hold(self, index: int, size: int) -> RaftKVError | None:
+        """Count the replies so far, or return the error that takes the place of those that have just arrived."""
+        collected, is_last = self._router.collected, self._missing == 1
+        if is_last:
+            collected.release(self)
+        if collected.is_too_large(size) and not (self._writes and self._sender.context.shared):
+            return lost(self._parts[index][0], TOO_LARGE, writes=self._writes)
+        return None if is_last or collected.hold(self, size) or self._writes else no_room_error()
 
     async def _continue(self, index: int, exchange: Exchange) -> None:
         await exchange.run()
@@ -158,8 +175,28 @@ class Scatter:
                 self._distribute(self._rows, index, data)
         ready = [row for row in self._rows if not row.awaited]
         self._rows = [row for row in self._rows if row.awaited]
+        failed = []
         for row in ready:
-            self._finish_row(row)
+            if self._may_succeed_alone(row):
+                failed.append(row.request)
+            else:
+                self._finish_row(row)
+        if failed:
+            self._router.spawn(self._repeat_alone(failed))
+
+    def _may_succeed_alone(self, row: _Row) -> bool:
+        """Return whether a read may have failed only because of the size of the other replies in its batch."""
+        if self._writes or not self._sender.context.shared:
+            return False
+        return any(isinstance(error, BusyError) and encode(error, 2) in row.replies for error in self._errors.values())
+
+    async def _repeat_alone(self, requests: list[PendingRequest]) -> None:
+        loop, sender = asyncio.get_running_loop(), self._sender.but(shared=False)
+        deadline = loop.time() + IN_TURN_S
+        for request in requests:
+            done = loop.create_future()
+            Scatter(self._router, sender, request, partial(done.set_result, None), writes=False).start()
+            await asyncio.wait([done], timeout=max(deadline - loop.time(), 0))
 
     def _distribute(self, rows: list[_Row], index: int, data: bytes) -> None:
         replies = iter(each_reply(data, self._parts[index][2], self._errors.get(index)))
@@ -182,7 +219,7 @@ class Scatter:
                 containment.handle("command", error)
                 request.fail(UnknownOutcomeError("internal error: the command may have run; see the server log"))
             else:
-                request.complete([request.find_errors(data)])
+                request.complete_raw(data)
             self._done()
 
         self._router.spawn(finish())
@@ -216,24 +253,41 @@ async def run_parsed(router: Router, sender: Sender, commands: list[Argv], clien
         await router.scripts.share(commands)
     steps = [_Step(argv, eventual=eventual) for argv in commands]
     replies: list[bytes] = []
+    request, size = object(), 0
+    try:
+        for same in _in_turns(steps):
+            if not router.collected.hold(request, size):
+                return replies + [encode(no_room_error(), 2)] * (len(steps) - len(replies))
+            replies += await _run_steps(router, sender, same, client)
+            size += sum(map(len, replies[-len(same) :]))
+            if size > router.node.settings.client_output_buffer_limit:
+                break  # completing the request disconnects its client
+    finally:
+        router.collected.release(request)
+    return replies
+
+
+def _in_turns(steps: list[_Step]) -> Iterator[list[_Step]]:
+    """Yield the steps that can run together."""
     for (handler, _), group in groupby(steps, lambda step: (step.handler, step.slot is None)):
         same = [*group]
-        if handler is None:
-            argvs, slots = [step.argv for step in same], [step.slot for step in same]
-            replies += await router.run(sender, argvs, slots, writes=any(step.writes for step in same))
-            continue
-        size = sum(map(len, replies))
-        for step in same:
-            started = router.node.clock.monotonic()
-            try:
-                replies.append(encode(await handler(router, sender, step.argv), sender.context.proto))
-            except RaftKVError as error:
-                replies.append(encode(error, 2))
-            if handler is _across_slots and client is not None:
-                router.node.account.record_coordinated(client, sender.context.db, step.argv, started)
-            if (size := size + len(replies[-1])) > router.node.settings.client_output_buffer_limit:
-                return replies  # completing the request disconnects its client
-    return replies
+        yield from [same] if handler is None else ([step] for step in same)
+
+
+async def _run_steps(router: Router, sender: Sender, steps: list[_Step], client: Client | None) -> list[bytes]:
+    handler, argv, started = steps[0].handler, steps[0].argv, router.node.clock.monotonic()
+    if handler is None:
+        argvs, slots = [step.argv for step in steps], [step.slot for step in steps]
+        return await router.run(sender, argvs, slots, writes=any(step.writes for step in steps))
+    try:
+        reply = await handler(router, sender, argv)
+        if handler is not _across_slots:
+            reply = encode(reply, sender.context.proto)
+    except RaftKVError as error:
+        reply = encode(error, 2)
+    if handler is _across_slots and client is not None:
+        router.node.account.record_coordinated(client, sender.context.db, argv, started)
+    return [reply]
 
 
 class _Step:
@@ -255,5 +309,6 @@ class _Step:
                 self.argv, self.handler = argv, _across_slots
 
 
-async def _across_slots(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return Raw(await transact(router.node, sender.user, sender.context.db, sender.context.proto, [argv]))
+async def _across_slots(router: Router, sender: Sender, argv: Argv) -> bytes:
+    """Unlike other handlers, return the encoded reply. Marking it as Raw would copy it."""
+    return await transact(router.node, sender.user, sender.context.db, sender.context.proto, [argv])

@@ -19,7 +19,7 @@ from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy.context import OWN_KEY, REQUEST_KEY
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.pipe import connect_in_process
-from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.server.proxy.upstream import Destination, LargeReplies, Upstream
 
 IDLE_S: Final = 30.0
 """An idle connection is closed after this long."""
@@ -49,6 +49,7 @@ class Pool:
         self._opening = 0
         self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
         self._suspects = Suspects(lambda: node.now, SUSPECT_S)
+        self._large = LargeReplies()
         self._dials: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(DIALS_MAX))
         self._reached_at: defaultdict[int, float] = defaultdict(float)
         """When a connection to each shard was last opened."""
@@ -113,7 +114,11 @@ class Pool:
         node = self.node
         request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True, OWN_KEY: destination.is_own}
         upstream = Upstream(
-            destination, node.settings.node_id if target is None else target.node_id, node.clients.memory, self._forget
+            destination,
+            node.settings.node_id if target is None else target.node_id,
+            node.clients.memory,
+            self._large,
+            self._forget,
         )
         if target is None:
             connect_in_process(upstream, self._serve(request))

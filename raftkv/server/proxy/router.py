@@ -21,6 +21,7 @@ from raftkv.routing.retries import Attempts
 from raftkv.routing.slots import owner_table, parse_redirect
 from raftkv.server.client_state import ResolvedCommand, resolve
 from raftkv.server.connections import ConnectionHost
+from raftkv.server.proxy.collected import CollectedReplies
 from raftkv.server.proxy.context import UPKEEP, Sender, may_be_in_session
 from raftkv.server.proxy.exchange import Exchange
 from raftkv.server.proxy.pool import Pool, Serve
@@ -44,6 +45,7 @@ class Router:
     def __init__(self, node: ConnectionHost, serve: Serve) -> None:
         self.node = node
         self.pool = Pool(node, serve)
+        self.collected = CollectedReplies(node)
         self.scripts = SharedScripts(node)
         self.sessions = Sessions(node, self._do_upkeep, self.spawn)
         self.owners = array("H")

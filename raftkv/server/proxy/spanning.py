@@ -18,12 +18,16 @@ from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.commands.routing import Merge, Route, Routing
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
 from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
 from raftkv.rules import rules_of, versioned
 from raftkv.server.connections import transact
+from raftkv.server.proxy.collected import no_room_error
 from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.exchange import lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
+from raftkv.server.proxy.upstream import TOO_LARGE
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V9
 
@@ -84,8 +88,21 @@ async def _ask_all(
     router: Router, sender: Sender, argv: Argv, shards: list[int], *, patient: bool = False
 ) -> list[Any]:
     """Run a read on several shards at once, and return their decoded RESP3 replies. Raises an error reply."""
-    asked = (router.ask(shard, sender.but(proto=3), [argv], writes=False, patient=patient) for shard in shards)
-    return [decode(reply) for (reply,) in await asyncio.gather(*asked)]
+    request, found = object(), dict[int, bytes]()
+
+    async def ask(shard: int) -> None:
+        (found[shard],) = await router.ask(shard, sender.but(proto=3), [argv], writes=False, patient=patient)
+        if router.collected.is_too_large(size := sum(map(len, found.values()))):
+            found[shard] = encode(lost(shard, TOO_LARGE, writes=False), 2)
+        elif len(found) < len(shards) and not router.collected.hold(request, size):
+            found[shard] = encode(no_room_error(), 2)
+
+    try:
+        await asyncio.gather(*map(ask, shards))
+        return [decode(found.pop(shard)) for shard in shards]
+    finally:
+        router.collected.release(request)
+        found.clear()  # the traceback of an error would keep them
 
 
 def _covers_each_slot_once(ranges: Iterable[list[int]]) -> bool:

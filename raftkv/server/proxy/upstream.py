@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, NamedTuple, TypeAlias, cast
 
 from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
-from raftkv.server.client_state import ClientMemory
+from raftkv.server.client_state import SMALL_BYTES, ClientMemory
 from raftkv.server.proxy.context import FAILED, Context, encode_frame
 from raftkv.server.telemetry import containment
 
+TOO_LARGE: Final = "the replies are above client_output_buffer_limit"
 _SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
 """Finds scripts among commands that are not parsed. An argument that matches only costs the shard some time."""
 
@@ -33,13 +35,41 @@ class Destination(NamedTuple):
     """Whether it is for the proxy's own commands, which must also run once their user is deleted or disabled."""
 
 
+class LargeReplies:
+    """Reads the large replies to blocking commands one at a time from each member, because they cannot be evicted."""
+
+    def __init__(self) -> None:
+        self._lines: dict[tuple[int, str], dict[Upstream, None]] = {}
+
+    def enter(self, upstream: Upstream) -> None:
+        line = self._lines.setdefault((upstream.destination.shard, upstream.node_id), {})
+        if line and upstream not in line:
+            upstream.transport.pause_reading()
+        line[upstream] = None
+
+    def leave(self, upstream: Upstream) -> None:
+        member = upstream.destination.shard, upstream.node_id
+        if upstream in (line := self._lines.get(member, {})):
+            del line[upstream]
+            if not line:
+                del self._lines[member]
+            for freed in (upstream, *islice(line, 1)):
+                if not freed.transport.is_closing():
+                    freed.transport.resume_reading()
+
+
 class Upstream(asyncio.Protocol):
     """Carries one exchange at a time, or else a stream of push messages."""
 
     transport: asyncio.Transport
 
     def __init__(
-        self, destination: Destination, node_id: str, memory: ClientMemory, on_closed: Callable[[Upstream], None]
+        self,
+        destination: Destination,
+        node_id: str,
+        memory: ClientMemory,
+        large: LargeReplies,
+        on_closed: Callable[[Upstream], None],
     ) -> None:
         self.destination = destination
         self.node_id = node_id
@@ -59,7 +89,7 @@ class Upstream(asyncio.Protocol):
         """The context that the other end has, if known."""
         self.on_stream: Callable[[bytes], None] | None = None
         """Receives all input if set, and empty bytes at the end."""
-        self._memory, self._on_closed = memory, on_closed
+        self._memory, self._large, self._on_closed = memory, large, on_closed
         self._answered: Answered | None = None
         self._buffer = bytearray()
         self._at = self._missing = self._room = 0
@@ -139,18 +169,23 @@ class Upstream(asyncio.Protocol):
                 data = bytes(buffer)
                 buffer.clear()
                 self._memory.release(self)
+                self._large.leave(self)
             self._answered = None
             answered(data, "")
-        elif not buffer:
+            return
+        if not buffer:
             buffer += data
-        elif len(buffer) > self._room:
+        if len(buffer) > self._room:
             self.is_repeatable = False
-            self.abort("the replies are above client_output_buffer_limit")
+            self.abort(TOO_LARGE)
+        elif self.is_patient and len(buffer) > SMALL_BYTES:
+            self._large.enter(self)
         else:
             self._memory.charge(self, len(buffer))
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._on_closed(self)
+        self._large.leave(self)
         self._memory.release(self)
         answered, self._answered = self._answered, None
         if answered is not None:

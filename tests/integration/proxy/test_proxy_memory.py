@@ -1,0 +1,65 @@
+"""Small nodes survive many large replies through the proxy, and one client's reply does not fail another's."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import ExitStack
+
+import pytest
+
+from chaos.fuzz import resources
+from chaos.fuzz.resources_target import Target
+from chaos.shards import ShardedCluster
+from raftkv.protocol.encoder import encode_commands
+from tests.forks import NEW_INTERPRETER
+from tests.integration.conftest import kill_cluster
+from tests.ports import free_ports
+from tests.repetition import in_soak
+
+KEYS = ["{a}", "{b}"]
+"""One on each shard."""
+CROWDS = {
+    "reads": (16, [["MGET", *KEYS * 5]]),
+    "writes": (16, [["MULTI"], ["DEL", "{a}none", "{b}none"], ["MGET", *KEYS * 5], ["EXEC"]]),
+    "copies": (60, [["EVAL_RO", "return #redis.call('GET', KEYS[1])", "2", *KEYS]]),
+    "pipelines": (30, [["MGET", *KEYS]] * 9),
+    "blocking reads": (80, [["XREAD", "BLOCK", "0", "STREAMS", "{a}stream", "0"]]),
+}
+
+
+@pytest.fixture
+def target(tmp_path):
+    cluster = ShardedCluster(tmp_path, 1, ports=free_ports, proxy=True, **resources.SETTINGS)
+    target = Target(cluster, 2, NEW_INTERPRETER + resources.AS_IF_CAPPED)
+    try:
+        target.start()
+        with target.connect() as connection:
+            for key in KEYS:
+                connection.call("SET", key, bytes(resources.MIB))
+            connection.call("XADD", "{a}stream", "1", "f", bytes(2 * resources.MIB))
+        yield target
+    finally:
+        for shard in cluster.shards:
+            kill_cluster(shard)
+
+
+@pytest.mark.parametrize("name", [name if name == "reads" else in_soak(name) for name in CROWDS])
+def test_many_large_replies_stay_within_the_memory(target, name):
+    resources._send_together(target, *CROWDS[name])
+    resources._check_peaks(target, name)
+
+
+def test_an_oversized_read_fails_alone(target):
+    with ExitStack() as stack:
+        clients = [stack.enter_context(target.connect()) for _ in range(5)]
+        for key in map(str.encode, KEYS):
+            for client in clients * 2:
+                client.call("GET", "none")
+            os.kill(target.pids[0], signal.SIGSTOP)  # so that the proxy reads all requests as one batch
+            for at, client in enumerate(clients):
+                client.send(encode_commands([[b"MGET", *[key] * 30] if at == 2 else [b"STRLEN", key]]))
+            os.kill(target.pids[0], signal.SIGCONT)
+            replies = [client.read() for client in clients]
+            assert replies.pop(2).startswith("TRYAGAIN")
+            assert replies == [resources.MIB] * 4
