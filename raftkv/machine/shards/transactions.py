@@ -317,6 +317,7 @@ class TransactionState:
             self._by_request.pop(_request_of(decision), None)
             if decision.session is not None:
                 host.sessions.store_late_reply(decision.session, (reply, reply), now_ms)
+                host.sessions.mark_sent(decision.session.session, decision.session.sequence)
             if (once := decision.once) is not None:
                 host.idempotency.add(
                     once.name, once.fingerprint, once.window_ms, once.slot, reply, decision.index, now_ms

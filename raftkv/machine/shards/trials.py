@@ -69,7 +69,7 @@ def reads_of(trial: Trial, context: Context, commands: Sequence[Argv]) -> Iterat
 
 
 def _with_same_scripts(cache: dict[bytes, bytes], reads: UnlockedReads, commands: Sequence[Argv]) -> Iterator[Argv]:
-    """Replace each EVALSHA whose script has entered or left the cache since the trial."""
+    """Replace each EVALSHA whose script has entered or left the cache since the trial, or that an EVAL may evict."""
     sent, texts = {*LOCK_SCRIPTS}, dict[bytes, bytes | None]()
     for argv in commands:
         script = unwrap_script(argv)
@@ -79,7 +79,7 @@ def _with_same_scripts(cache: dict[bytes, bytes], reads: UnlockedReads, commands
         elif name in {b"EVALSHA", b"EVALSHA_RO"} and (digest := script[1].lower()) not in sent:
             if digest not in texts:
                 texts[digest] = reads.read(digest, partial(cache.get, digest))
-            if (text := texts[digest]) != cache.get(digest):
+            if (text := texts[digest]) != cache.get(digest) or len(sent) > len(LOCK_SCRIPTS):
                 head = [name, b""] if text is None else [name.replace(b"SHA", b""), text]
                 yield [*argv[: -len(script)], *head, *script[2:]]
                 continue

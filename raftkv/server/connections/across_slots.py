@@ -18,7 +18,7 @@ from raftkv.machine.shards.transaction_orders import Once
 from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.serialization import encode_msgpack
-from raftkv.server.client_state import Client, ResolvedCommand
+from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand
 from raftkv.server.connections.admission import take_transaction
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.held_replies import keys_of
@@ -103,15 +103,17 @@ def exec_across_slots(
     )
 
     async def finish() -> Reply:
-        reply = await pending
+        reply = Raw(await pending)
+        if len(reply) > SOCKET_BYTES:
+            node.clients.spool.protect(connection)
         if monitors.clients:
             monitors.finished(client, sent, database)
         if not reply.startswith(b"*") or reply.startswith(b"*-"):
-            return Raw(reply)
+            return reply
         node.account.record_transaction(client, database, commands)
-        node.account.count_errors_in_transaction(Raw(reply))
+        node.account.count_errors_in_transaction(reply)
         if once is not None or all(item.command.scope == "data" for item in queue):
-            return Raw(reply)
+            return reply
         parts = split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(commands)) if commands else []
         return merge_replies(connection, queue, is_logged, map(Raw, parts or ()))
 

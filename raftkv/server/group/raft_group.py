@@ -161,7 +161,7 @@ class RaftGroup(Component):
             submit,
             lambda: self.memory.free_bytes,
             self._memory_use,
-            process.clients.memory,
+            process.clients,
             log,
         )
         self.catalog = CatalogService(self.shards, self.acl_replicator)

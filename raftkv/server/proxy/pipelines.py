@@ -22,7 +22,15 @@ from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import merge_replies, split_by_shard
 from raftkv.fast.plain_proxy import Part
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.server.client_state import SMALL_BYTES, Client, PendingRequest, ResolvedCommand, SharedBatch, resolve
+from raftkv.server.client_state import (
+    SMALL_BYTES,
+    SOCKET_BYTES,
+    Client,
+    PendingRequest,
+    ResolvedCommand,
+    SharedBatch,
+    resolve,
+)
 from raftkv.server.connections import transact
 from raftkv.server.proxy.collected import no_room_error
 from raftkv.server.proxy.context import Sender
@@ -219,6 +227,8 @@ class Scatter:
                 containment.handle("command", error)
                 request.fail(UnknownOutcomeError("internal error: the command may have run; see the server log"))
             else:
+                if self._writes and len(data) > SOCKET_BYTES and request.client and request.client.recipient:
+                    self._router.node.clients.spool.protect(request.client.recipient)
                 request.complete_raw(data)
             self._done()
 

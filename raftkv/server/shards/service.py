@@ -21,7 +21,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.serialization import encode_json
-from raftkv.server.client_state import ClientMemory, PendingGroup, PendingRequest
+from raftkv.server.client_state import ClientRegistry, PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, Event, GroupEvents
 from raftkv.server.shards.control import ShardControl
 from raftkv.server.shards.identity import LostMove, ShardIdentity
@@ -193,7 +193,7 @@ class ShardService(Shards, Component):
         submit: Callable[[PendingRequest], None],
         free_bytes: Callable[[], int | None],
         memory: Callable[[], Memory],
-        client_memory: ClientMemory,
+        clients: ClientRegistry,
         log: Logger,
     ) -> None:
         """``time`` is the clock with which the leader stamps entries."""
@@ -227,7 +227,8 @@ class ShardService(Shards, Component):
             saved = (settings.data_dir / REPLACED_FILE).read_bytes()
             control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | None)
         control.rpc.identity.on_replaced = self._save_replaced
-        self._client_memory = control.transactions.allowances.memory = client_memory
+        self._client_memory = control.transactions.allowances.memory = clients.memory
+        control.transactions.allowances.when_room = clients.spool.when_room
         control.participant.can_send = self._can_send
         self.apply_settings(settings)
 

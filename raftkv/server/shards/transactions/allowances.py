@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.errors import BusyError, LimitError
@@ -20,6 +21,8 @@ from raftkv.server.shards.transactions.evaluation import RESULT_BYTES_MAX
 _FIRST_SHARE: Final = 16
 """A first attempt gets this fraction of what the other first attempts have left of the window."""
 _GROWTH: Final = 8
+_DELIVERY_S: Final = 0.002
+"""The time for the reply of the previous transaction to reach the buffer of its client."""
 _CROWDED: Final = (
     "other large commands across slots are using this node's memory; nothing was done, try again or raise "
     "maxmemory_clients"
@@ -34,6 +37,8 @@ class Allowances:
         self.memory = ClientMemory()
         self.reply_bytes_max = 0
         """``client_output_buffer_limit``."""
+        self.when_room: Callable[[Callable[[], None]], None] = lambda action: action()
+        """Calls a function once clients have read enough of the earlier replies."""
         self.first_bytes = self.large_bytes = 0
         self.request_bytes = 0
         """The commands of the transactions in :attr:`line`."""
@@ -60,15 +65,20 @@ class Allowance:
     def is_large(self) -> bool:
         return self._large > 0
 
-    async def grow(self, deadline: float) -> None:
-        """Exchange the allowance for a larger one. Raises LimitError if there is none, or BusyError at the deadline."""
+    async def grow(self, deadline: float, *, is_logged: bool) -> None:
+        """Exchange the allowance for a larger one. Raises LimitError if there is none, or BusyError at the deadline.
+
+        A reply that ``is_logged`` for a retry gets less, because a log entry has several copies.
+        """
         shared, window = self._all, self._all.memory.window
         # Anything within the limits of computed commands fits, however low the setting is.
         size_max = max(shared.reply_bytes_max, RESULT_BYTES_MAX * 3 // 2)
+        if is_logged:
+            size_max = int(min(size_max, max(shared.memory.limit / 3, RESULT_BYTES_MAX)))
         if self.size >= size_max:
             raise LimitError(
                 f"the replies from all shards exceed {size_max} bytes, so nothing was done. Request less data at "
-                "once, or raise client_output_buffer_limit"
+                "once, or raise client_output_buffer_limit and maxmemory_clients"
             )
         size = max(self.size * _GROWTH, window / _FIRST_SHARE)
         await self.wait_for(size_max if size > window else int(min(size, size_max)), deadline)
@@ -86,12 +96,22 @@ class Allowance:
                 if (left_s := deadline - replica.clock.monotonic()) <= 0:
                     raise BusyError(_CROWDED)
                 await turn.wait(left_s)
+            if size > shared.memory.window / _FIRST_SHARE:
+                await self._wait_for_clients(deadline)
             self.size, self._large = size, needed
             shared.large_bytes += needed
         finally:
             shared.line.remove(turn)
             shared.request_bytes -= self._request_bytes
             shared.wake_next()
+
+    async def _wait_for_clients(self, deadline: float) -> None:
+        replica = self._all.replica
+        await replica.sleep(_DELIVERY_S)
+        self._all.when_room((room := Signal(replica.call_later)).notify)
+        await room.wait(max(deadline - replica.clock.monotonic(), 0), since=0)
+        if not room.count:
+            raise BusyError(_CROWDED)
 
     def release(self) -> None:
         self._all.first_bytes -= self._first

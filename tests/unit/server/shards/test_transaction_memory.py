@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.machine.batch import OPEN, Group, SessionRequest
 from raftkv.machine.memory import jobs_group
-from raftkv.machine.shards.transaction_orders import Commit, Forget, Once
+from raftkv.machine.shards.transaction_orders import Commit, Confirm, Forget, Once
 from raftkv.server.shards import Task, Transaction
 from raftkv.store.jobs import JobLimits
 from raftkv.store.slots import key_slot
@@ -59,9 +60,28 @@ def test_large_transactions_run_once_and_do_not_hold_up_small_ones(world, kind):
 @pytest.mark.parametrize("is_once", [False, True])
 def test_replies_that_are_too_large_only_together_change_nothing(world, is_once):
     once = Once(b"n" * 16, b"f" * 16, 60_000, MIB, key_slot(world.keys[0])) if is_once else None
-    reply = run(world, [*([b"INCR", key] for key in world.counters), [b"MGET", *world.keys * 7]], once)
+    reply = run(
+        world, [*([b"INCR", key] for key in world.counters), [b"MGET", *world.keys * (5 if is_once else 7)]], once
+    )
     assert b"nothing was done" in reply[:200]
     assert run(world, [[b"EXISTS", *world.counters]]) == b"*1\r\n:0\r\n"
+
+
+def test_a_large_transaction_does_not_start_while_client_buffers_are_full(world):
+    world.allowances.when_room = lambda _action: None
+    assert run(world, [[b"GETDEL", key] for key in world.keys]).code == "TRYAGAIN"
+    assert run(world, [[b"EXISTS", *world.keys]]) == b"*1\r\n:2\r\n"
+
+
+def test_the_confirmed_replies_of_sessions_give_way_to_newer_ones():
+    shard = Participant(restarts=False)
+    shard.version = LATEST
+    shard.apply(jobs_group(JobLimits(False, (), MIB, 0, MIB)))
+    for number in range(1, 9):
+        identity = bytes.fromhex(shard.apply(Group(OPEN, 0, 0, b"", numbers=(9000,))).decode())
+        shard.decide(number, "INCR a", session=SessionRequest(identity, 1, 0))
+        shard.order(Confirm([(attempt(number), bytes(200_000))]))
+    assert sum(len(session.replies[1][0]) for session in shard.machine.sessions.by_id.values()) < MIB // 2
 
 
 def test_the_commands_that_wait_are_bounded(world):
