@@ -249,6 +249,8 @@ class TransactionState:
         self._step_into(order.part)
         claim, time_ms, once = self._claim(context, order), order.at_ms or context.now_ms, order.once
         refusal = self._earlier_attempt(context, order)
+        if refusal is not None and 0 < allowance < large_size((refusal.decision or refusal).replies):
+            refusal = Outcome("large")
         is_lookup = once is not None and not (order.others or order.part.commands)
         if refusal is None and (is_lookup or order.is_prepared != (order.id in self.prepared)):
             refusal = Outcome("aborted")

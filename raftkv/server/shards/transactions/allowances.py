@@ -17,6 +17,7 @@ from raftkv.server.client_state import SMALL_BYTES, ClientMemory
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Signal
 from raftkv.server.shards.transactions.evaluation import RESULT_BYTES_MAX
+from raftkv.server.shards.transactions.request import Transaction
 
 _FIRST_SHARE: Final = 16
 """A first attempt gets this fraction of what the other first attempts have left of the window."""
@@ -65,16 +66,18 @@ class Allowance:
     def is_large(self) -> bool:
         return self._large > 0
 
-    async def grow(self, deadline: float, *, is_logged: bool) -> None:
-        """Exchange the allowance for a larger one. Raises LimitError if there is none, or BusyError at the deadline.
+    def _size_max(self, transaction: Transaction) -> int:
+        """The more often a reply is copied, the less it may take. The limits of computed commands always fit."""
+        shared, floor = self._all, RESULT_BYTES_MAX * 3 // 2
+        if transaction.session or transaction.once:  # its reply enters the log
+            return int(max(min(shared.reply_bytes_max, shared.memory.limit / 3), RESULT_BYTES_MAX))
+        if transaction.is_multi:
+            return int(max(min(shared.reply_bytes_max, shared.memory.limit / 2), floor))
+        return max(shared.reply_bytes_max, floor)
 
-        A reply that ``is_logged`` for a retry gets less, because a log entry has several copies.
-        """
-        shared, window = self._all, self._all.memory.window
-        # Anything within the limits of computed commands fits, however low the setting is.
-        size_max = max(shared.reply_bytes_max, RESULT_BYTES_MAX * 3 // 2)
-        if is_logged:
-            size_max = int(min(size_max, max(shared.memory.limit / 3, RESULT_BYTES_MAX)))
+    async def grow(self, transaction: Transaction, deadline: float) -> None:
+        """Exchange the allowance for a larger one. Raises LimitError if there is none, or BusyError at the deadline."""
+        size_max, window = self._size_max(transaction), self._all.memory.window
         if self.size >= size_max:
             raise LimitError(
                 f"the replies from all shards exceed {size_max} bytes, so nothing was done. Request less data at "

@@ -179,7 +179,7 @@ class TransactionCoordinator:
         while True:
             if is_cramped:
                 try:
-                    await allowance.grow(retries.deadline, is_logged=bool(transaction.session or transaction.once))
+                    await allowance.grow(transaction, retries.deadline)
                 except LimitError as error:
                     refusal = discarded(error)
                     if transaction.session is None and transaction.once is None:

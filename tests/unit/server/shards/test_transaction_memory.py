@@ -84,6 +84,14 @@ def test_the_confirmed_replies_of_sessions_give_way_to_newer_ones():
     assert sum(len(session.replies[1][0]) for session in shard.machine.sessions.by_id.values()) < MIB // 2
 
 
+def test_a_retry_needs_room_for_its_stored_reply(world):
+    once = Once(b"n" * 16, b"f" * 16, 60_000, 9 * MIB, key_slot(world.keys[1]))
+    commands = [[b"GETDEL", key] for key in world.keys]
+    assert [len(run(world, commands, once)) // MIB for _ in range(2)] == [2, 2]
+    world.allowances.when_room = lambda _action: None
+    assert run(world, commands, once).code == "TRYAGAIN"
+
+
 def test_the_commands_that_wait_are_bounded(world):
     results = run_together(world, [[[b"SET", key, bytes(MIB // 2)] for key in world.keys]] * 6)
     assert [getattr(result, "code", "") for result in results] == ["TRYAGAIN"] * 2 + [""] * 4
