@@ -16,8 +16,8 @@ from raftkv.errors import BusyError, LimitError
 from raftkv.server.client_state import SMALL_BYTES, ClientMemory
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Signal
-from raftkv.server.shards.transactions.evaluation import RESULT_BYTES_MAX
 from raftkv.server.shards.transactions.request import Transaction
+from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX
 
 _FIRST_SHARE: Final = 16
 """A first attempt gets this fraction of what the other first attempts have left of the window."""
@@ -67,10 +67,10 @@ class Allowance:
         return self._large > 0
 
     def _size_max(self, transaction: Transaction) -> int:
-        """The more often a reply is copied, the less it may take. The limits of computed commands always fit."""
-        shared, floor = self._all, RESULT_BYTES_MAX * 3 // 2
+        """The more often a reply is copied, the less it may take. The values of a computed command always fit."""
+        shared, floor = self._all, 3 * VALUE_BYTES_MAX
         if transaction.session or transaction.once:  # its reply enters the log
-            return int(max(min(shared.reply_bytes_max, shared.memory.limit / 3), RESULT_BYTES_MAX))
+            return int(max(min(shared.reply_bytes_max, shared.memory.limit / 5), VALUE_BYTES_MAX * 5 // 4))
         if transaction.is_multi:
             return int(max(min(shared.reply_bytes_max, shared.memory.limit / 2), floor))
         return max(shared.reply_bytes_max, floor)

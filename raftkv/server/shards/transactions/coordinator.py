@@ -126,7 +126,7 @@ class _Attempt:
     """The replies so far by shard, for as long as every part has been read outside the log."""
     may_read: bool = True
     allowance: int = 0
-    """The size that its replies may have, or 0 for any. Its values and effects may each have that size too."""
+    """The size that its replies may have, or 0 for any. Its values may take as much, and its effects twice that."""
     used: dict[int, int] = field(default_factory=dict)
     """How much of that each shard has taken."""
     keepers: tuple[int, ...] = ()
@@ -293,7 +293,7 @@ class TransactionCoordinator:
                 await self._replica.barrier()
             plan.complete({shard: values.pop(shard) for shard in plan.queries}, at_ms)
             attempt.used.clear()
-            if 0 < attempt.allowance < plan.result_bytes:
+            if 0 < attempt.allowance < max(plan.result_bytes // 2, len(plan.layout())):
                 raise _LargeError("")
             parts = _with_watches(plan.parts, transaction)
             steps = (self._prepare(attempt, shard, parts[shard], at_ms=at_ms) for shard in parts if shard != decider)

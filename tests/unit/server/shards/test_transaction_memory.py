@@ -61,7 +61,7 @@ def test_large_transactions_run_once_and_do_not_hold_up_small_ones(world, kind):
 def test_replies_that_are_too_large_only_together_change_nothing(world, is_once):
     once = Once(b"n" * 16, b"f" * 16, 60_000, MIB, key_slot(world.keys[0])) if is_once else None
     reply = run(
-        world, [*([b"INCR", key] for key in world.counters), [b"MGET", *world.keys * (5 if is_once else 7)]], once
+        world, [*([b"INCR", key] for key in world.counters), [b"MGET", *world.keys * (3 if is_once else 7)]], once
     )
     assert b"nothing was done" in reply[:200]
     assert run(world, [[b"EXISTS", *world.counters]]) == b"*1\r\n:0\r\n"
