@@ -180,14 +180,21 @@ FEATURE_REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "long list": lambda: [*[["RPUSH", "long", *["ab"] * 10_000]] * 150, *_lines("SORT long ALPHA", "SAVE", "DEL long")],
     "snapshot": lambda: _lines("SAVE"),
 }
-REQUESTS: Final = FEATURE_REQUESTS | BUFFER_REQUESTS
+TAKES: Final[dict[str, Callable[[], Request]]] = {
+    "many large pops": lambda: _lines("LPOP job"),
+    "many blocking pops": lambda: _lines("BLPOP job 0"),
+    "many pops in transactions": lambda: _lines("MULTI", "LPOP job", "EXEC"),
+}
+"""Many clients send these at once, each for a list of its own. An element must arrive or stay."""
+_TAKERS: Final = 100
+REQUESTS: Final = FEATURE_REQUESTS | BUFFER_REQUESTS | TAKES
 
 
 def requests_of(seed: int) -> list[str]:
     """Return the names of the requests of one case."""
     rng = Random(seed)  # noqa: S311 -- seeded on purpose
     names = rng.sample(sorted(FEATURE_REQUESTS), 10)
-    for name in rng.sample(sorted(BUFFER_REQUESTS), 4):
+    for name in rng.sample(sorted(BUFFER_REQUESTS), 4) + rng.sample(sorted(TAKES), 1):
         names.insert(rng.randrange(len(names) + 1), name)
     return names
 
@@ -274,10 +281,30 @@ def _send_together(target: Target, clients: int, request: Request) -> None:
             sent.result()
 
 
+def _take_together(target: Target, name: str) -> None:
+    element = bytes(MIB)
+
+    def take(connection: Connection, key: str) -> None:
+        reply = _send(connection, [[key if word == "job" else word for word in line] for line in TAKES[name]()])[-1]
+        if (reply[-1] if isinstance(reply, list) else reply) != element and not connection.request("DEL", key):
+            raise CheckError("a popped element is lost", f"{reply!r} in {name!r}")
+
+    with ExitStack() as stack, ThreadPoolExecutor(_TAKERS) as pool:
+        connections = [stack.enter_context(target.connect()) for _ in range(_TAKERS)]
+        keys = [key for key in _each("job:{}", _TAKERS) if _send(connections[0], [["RPUSH", key, element]]) == [1]]
+        try:
+            [*pool.map(take, connections, keys)]
+        except OSError as error:
+            raise CheckError("a popped element is lost", f"{error} in {name!r}\n{target.logs()}") from None
+
+
 def _request(target: Target, name: str) -> None:
     """A node may close the connection, but only because its buffers are too large."""
     closed = _closed_clients(target)
     try:
+        if name in TAKES:
+            _take_together(target, name)
+            return
         if name in CROWDS:
             _send_together(target, CROWDS[name][0], REQUESTS[name]())
             return

@@ -67,6 +67,7 @@ class BufferDefaults:
         return {
             "client_output_buffer_limit": min(output, _STOCK.client_output_buffer_limit),
             "max_request_bytes": request if request < GIB else 0,
+            "idempotency_max_bytes": min(max(ram // 12, MIB), _STOCK.idempotency_max_bytes),
             "max_batch_bytes": min(window_bytes(ram), _STOCK.max_batch_bytes),
             "max_pending_bytes": min(max(share, settings.max_batch_bytes), _STOCK.max_pending_bytes),
         }

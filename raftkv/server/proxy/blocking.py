@@ -89,6 +89,8 @@ class BlockedCommand:
                     raise BusyError(STILL_MOVING)
         except RaftKVError as error:
             return encode(error, 2)
+        finally:
+            self._exchange = None  # it holds the reply and refers back to this object, and a node rarely runs the GC
 
     async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes | None:
         """Return the shard's reply, or None if the command had no effect and must be sent again."""

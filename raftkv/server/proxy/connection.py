@@ -20,7 +20,7 @@ from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
-from raftkv.server.client_state import CHANNEL, PATTERN, ResolvedCommand, SubscriptionType
+from raftkv.server.client_state import CHANNEL, PATTERN, SOCKET_BYTES, ResolvedCommand, SubscriptionType
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
@@ -244,6 +244,8 @@ class ProxyDispatcher(Dispatcher):
         if is_gone:
             await command.undo(reply)
             return reply
+        if len(reply) > SOCKET_BYTES:
+            self.node.clients.spool.protect(self.connection)
         try:
             self.finish(resolved, self.node.clock.monotonic(), error if error and reply in NILS else Raw(reply))
         except Exception as failure:  # noqa: BLE001 -- ends this connection only

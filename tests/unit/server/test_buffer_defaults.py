@@ -20,6 +20,7 @@ def test_defaults_follow_maxmemory_until_the_operator_sets_them():
     defaults, settings = BufferDefaults(176 * MIB), Settings(max_pending_bytes=64 * MIB)
     settings = replace(settings, **defaults.changes(settings, settings))
     assert (settings.max_request_bytes, settings.max_pending_bytes) == (10 * MIB, 64 * MIB)
+    assert settings.idempotency_max_bytes == 176 * MIB // 12
     settings = replace(settings, client_output_buffer_limit=256 * MIB)
     assert defaults.changes(settings, Settings(maxmemory=24 * MIB)) == {"max_request_bytes": 7 * MIB}
 
