@@ -66,6 +66,8 @@ class EventualRunner(Runner):
     exception. Other commands have no savepoint, so after an exception their partial changes are logged and replicated.
     """
 
+    defers_reads = True
+
     def __init__(self, store: Store, done: Callable[[list[EncodedOperation]], None], *, strict: bool) -> None:
         super().__init__()
         self._store = store

@@ -61,7 +61,7 @@ import msgspec
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Blocking, Context, lookup
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import CommandError, InvariantError, LimitError
 from raftkv.machine.batch import SESSION_ID_BYTES, WAITING, Group, SessionRequest
 from raftkv.machine.pop_batches import ROWS_MAX, EqualRows, decode_outcome, decode_rows, run_batch, undo_steps
 from raftkv.machine.runner import Runner
@@ -90,6 +90,9 @@ ORIGIN_SHARE: Final = 12
 """The unconfirmed replies of one origin may take this fraction of the spare RAM, plus one reply."""
 UNCOUNTED_BYTES: Final = 1024
 """Replies up to this size do not count. ``maxclients`` bounds their sum."""
+QUEUE_BYTES: Final = 900
+FEW_ARGUMENTS: Final = 64
+"""A command with more waits only if the queues of all awaited keys fit into its memory budget."""
 DELAYED: Final = -1
 FROM_REPLY: Final = b"FROM-REPLY"
 _BIN32_BYTES_MIN: Final = 1 << 16
@@ -356,6 +359,11 @@ class BlockedClients:
     def _run_or_enqueue(self, context: Context, blocked: BlockedCommand) -> None:
         argv = blocked.argv
         reply = self._run_for(context, blocked, argv)
+        if (reply is None or reply is NIL_ARRAY) and len(argv) > FEW_ARGUMENTS:
+            try:
+                context.require_elements(len(self._queues) + len(argv), QUEUE_BYTES)
+            except LimitError as error:
+                reply = error.with_traceback(None)
         if reply is None or reply is NIL_ARRAY:
             self._enqueue(blocked)
             if _blocking(argv).wakes_by_time(argv):

@@ -142,7 +142,7 @@ def _as_temporary(error: CommandError, room: int) -> CommandError:
     )
 
 
-def _reply_bytes(group: Group, result: GroupResult) -> int:
+def reply_bytes(group: Group, result: GroupResult) -> int:
     """Return the size of the result of a client's transaction or session request, and 0 for any other."""
     if type(result) is not list:
         return len(result[0] or result[1]) if group.run is not None and type(result) is tuple else 0
@@ -444,7 +444,7 @@ class StateMachine:
             else:
                 requests = None if owners is None else owners[at]
                 result = self._apply_group(context, group, requests, needs_replies)
-                if self.keyspace.job_limits is not None and (size := _reply_bytes(group, result)) > SMALL_RESULT_BYTES:
+                if self.keyspace.job_limits is not None and (size := reply_bytes(group, result)) > SMALL_RESULT_BYTES:
                     if requests is not None:
                         result = runner.defer(result, size, requests[0] if requests else None)
                     elif not needs_replies:

@@ -113,6 +113,9 @@ def parse_short(raw: bytes, count: int) -> list[Argv] | None:
 class Runner:
     """Executes commands on the fast or the general path, and refuses writes while disk or memory is full."""
 
+    defers_reads = False
+    """Whether :attr:`defer` gets the results of reads too, because nothing else makes them wait for room."""
+
     def __init__(self) -> None:
         self.refusal: CommandError | None = None
         """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
@@ -374,7 +377,7 @@ class Runner:
         misses, next_attempt, together = 0, 0, 1
         while (row := len(results)) < len(rows):
             if is_shared and row >= next_attempt and (not writes or (self._accepts_writes and self.stepper is None)):
-                is_limited = writes and context.keyspace.job_limits is not None
+                is_limited = (writes or self.defers_reads) and context.keyspace.job_limits is not None
                 end = row + _FAST_ROWS_MAX if is_limited else len(rows)
                 replies, missed = context.keyspace.databases[context.db_index].run_each(
                     rows[row:end], proto, writes=writes
@@ -400,7 +403,7 @@ class Runner:
             if is_shared:
                 parsed = parse_short(raw, count)
             result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
-            results.append(self._written_row(request, result) if writes else result.as_row(room))
+            results.append(self._deferred_row(request, result) if writes or self.defers_reads else result.as_row(room))
             misses += result.misses
         return results, misses
 
@@ -428,11 +431,13 @@ class Runner:
                 misses += reply is None
             else:
                 result = self._encode(argv, reply, proto, room, writes=writes)
-                results.append(self._written_row(request, result) if writes else result.as_row(room))
+                results.append(
+                    self._deferred_row(request, result) if writes or self.defers_reads else result.as_row(room)
+                )
                 misses += result.misses
         return misses
 
-    def _written_row(self, request: Requester, result: EncodedReplies) -> Any:
+    def _deferred_row(self, request: Requester, result: EncodedReplies) -> Any:
         row, size = result.as_row(request.max_reply_bytes), len(result.replies)
         return row if size <= SMALL_RESULT_BYTES else self.defer(row, size, request)
 
@@ -450,7 +455,7 @@ class Runner:
         tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
         replies = head + tail.replies if tail.replies else b""
         results.append(
-            self._written_row(batch, EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
+            self._deferred_row(batch, EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
         )
         return tail.misses
 

@@ -36,9 +36,9 @@ from raftkv.eventual.retention import Stage
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
 from raftkv.fast.plain import Lane
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, commands_in
-from raftkv.machine.machine import StateMachine
+from raftkv.machine.machine import StateMachine, reply_bytes
 from raftkv.machine.modes import modes_group
-from raftkv.machine.results import PerRequestResults, RowResults
+from raftkv.machine.results import SMALL_RESULT_BYTES, PerRequestResults, RowResults
 from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
@@ -495,9 +495,11 @@ class EventualDatabases:
         except RaftKVError as error:
             request.fail(error)
             return
+        if self._budget.limit and (size := reply_bytes(request.group, reply)) > SMALL_RESULT_BYTES:
+            reply = self.runner.defer(reply, size, request)
         self._reply_when_durable(partial(self._send_replies, [request], [[reply]], None))
 
-    def _reply_to(self, group: Group) -> object:
+    def _reply_to(self, group: Group) -> Any:
         if group.kind == OPEN:
             return ANONYMOUS.hex()
         if group.kind not in (PLAIN, TXN) or group.watches:

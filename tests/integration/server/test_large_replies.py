@@ -63,7 +63,7 @@ class Small:
 
 @pytest.fixture(params=[1, in_soak(3)])
 def small(request, make_cluster):
-    cluster = make_cluster(nodes=request.param, start=False, **resources.SETTINGS)
+    cluster = make_cluster(nodes=request.param, start=False, eventual=1, **resources.SETTINGS)
     for number in range(request.param):
         cluster.patches[number] = NEW_INTERPRETER + resources.AS_IF_CAPPED
         cluster.start(number)
@@ -104,6 +104,14 @@ def test_simultaneous_pops_all_arrive(small, case):
         small.fill(count, size)
         assert read_all(small.send_each(count, template)) == [*range(count)]
         small.check()
+
+
+def test_simultaneous_large_replies_of_an_eventual_database_all_arrive(small):
+    small.control.request("SELECT", "1")
+    small.control.request("SET", "k", element(7, 2 * MIB))
+    for request in ("GET k", "MULTI;GET k;EXEC", "MULTI;INCR n;GET k;EXEC"):
+        assert read_all(small.send_each(50, f"SELECT 1;{request}")) == [7] * 50
+    small.check()
 
 
 @pytest.mark.soak

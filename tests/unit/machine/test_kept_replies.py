@@ -83,6 +83,14 @@ def test_large_elements_are_served_as_deliveries_are_confirmed(stage):
     assert stage.take() == {3: b"*-1\r\n", 4: [b"q", b"short"]}
 
 
+def test_commands_cannot_wait_for_more_keys_than_fit(stage):
+    for client in (1, 2):
+        stage.block(client, f"BLPOP {' '.join(f'{client}:{number}' for number in range(9000))} 0")
+    stage.block(3, "BLPOP q 0")
+    ((client, reply),) = stage.take().items()
+    assert (client, "this request needs more" in str(reply)) == (2, True)
+
+
 def test_an_origin_that_does_not_confirm_delays_only_its_own_clients_which_keep_their_places(stage):
     for client, origin in enumerate((HERE, HERE, THERE, THERE), 1):
         stage.block(client, "BLPOP q 0", origin=origin)
