@@ -71,7 +71,7 @@ short-sanitize: $(TOOLS)
 	@$(BIN)/python -m tests.sanitize --short
 
 short-without-c:
-	@RAFTKV_FAST_PATH=python $(MAKE) --no-print-directory short-tests
+	@RAFTKV_FAST_PATH=python $(MAKE) --no-print-directory short-tests SHORT="$(SHORT) tests/unit/rollback/test_nested.py"
 
 # `make setup` installs this interpreter. The run imports too little for precompiled dependencies to pay.
 IMAGE_PYTHON := build/python/bin/python3

@@ -23,10 +23,8 @@ def begin(ctx: Context) -> Savepoint | None:
     keyspace = ctx.keyspace
     if keyspace.local and not keyspace.databases[ctx.db_index].eventual:
         return None
-    savepoint = Savepoint(keyspace)
     grown = 0 if ctx.growth is None else ctx.growth.grown
-    savepoint.log.append((_restore_counts, ctx, grown, ctx.added_bytes, ctx.pinned_bytes, keyspace.library.time_us))
-    return savepoint
+    return Savepoint(keyspace, _restore_counts, ctx, grown, ctx.added_bytes, ctx.pinned_bytes, keyspace.library.time_us)
 
 
 def _restore_counts(ctx: Context, grown: int, added_bytes: int, pinned_bytes: int, time_us: int) -> None:

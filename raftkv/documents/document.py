@@ -98,13 +98,18 @@ class _Tree(Journaled):
         return self._strings + len(self._names)
 
     def save(self, log: UndoLog) -> bool:
-        super().save(log)
-        self.logged_bytes = 0
-        return True
+        if self._before is None:
+            self.logged_bytes = 0
+        return super().save(log)
 
-    def stop_logging(self) -> None:
-        super().stop_logging()
-        self.logged_bytes = 0
+    @property
+    def has_long_log(self) -> bool:
+        """Whether the logged edits take more memory than a copy would."""
+        return self._before is not None and self.logged_bytes > self.memory
+
+    def _merge_parts(self, earlier: dict[Any, Any], later: dict[Any, Any], /) -> None:
+        for part, step in later.items():
+            earlier.setdefault(len(earlier) if type(part) is int else part, step)
 
     def _restore(self, before: dict[Any, Any], /) -> None:
         undo([*before.values()], 0)
@@ -249,7 +254,7 @@ class Document:
         else:
             for edit in edits:
                 self._form.apply(edit)
-            if self._form.logged_bytes and self._form.logged_bytes > self._form.memory:
+            if self._form.has_long_log:
                 self._form = _Tree(box[0])  # the log keeps the old tree, and edits of this copy need no undoing
 
     def save(self, log: UndoLog) -> bool:

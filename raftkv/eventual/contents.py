@@ -23,7 +23,7 @@ from raftkv.eventual.timestamps import TIME_BYTES, HybridClock, Timestamp, Versi
 from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet, murmur
 from raftkv.store.database import KeyspaceContext
 from raftkv.store.lazy_free import LazyFreeQueue
-from raftkv.util.undo import UndoLog
+from raftkv.util.undo import UndoLog, merges, undo
 
 TEXT, HASH, SET, SORTED_SET, LIST = range(5)
 NAMES: Final = ("string", "hash", "set", "zset", "list")
@@ -104,19 +104,27 @@ class CrdtValue:
     # ------------------------------------------------------------ undo
     def save(self, log: UndoLog, /) -> bool:
         """Implement :meth:`raftkv.store.value_types.base.ValueType.save` for a container."""
-        log.append((self._forget_touches, len(self.touched), len(self.home.touched)))
+        earlier, self.undo_log = self.undo_log, []
+        log.append((CrdtValue._undo_metadata, self, self.undo_log, earlier, len(self.touched), len(self.home.touched)))
         PLAIN_TYPES[type(self)].save(self, log)
-        self.undo_log = log
         return True
 
     def stop_logging(self) -> None:
         PLAIN_TYPES[type(self)].stop_logging(self)
         self.undo_log = None
 
-    def _forget_touches(self, elements: int, values: int) -> None:
+    def _undo_metadata(self, steps: UndoLog, earlier: UndoLog | None, elements: int, values: int) -> None:
+        undo(steps, 0)
+        self.undo_log = earlier
         while len(self.touched) > elements:
             self.touched.popitem()
         del self.home.touched[values:]
+
+    @merges(_undo_metadata)
+    def _merge_metadata(self, steps: UndoLog, earlier: UndoLog | None, *_counts: int) -> None:
+        self.undo_log = earlier
+        if earlier is not None:
+            earlier += steps
 
     # ------------------------------------------------------------ cells
     def cell(self, element: bytes) -> Cell:

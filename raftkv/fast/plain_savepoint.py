@@ -29,7 +29,9 @@ class Owner(Protocol):
 class SavepointBase:
     """Opens a savepoint, keeps its before-images and commits it. In C, only the two flags can be assigned."""
 
-    def __init__(self, keyspace: Owner, /) -> None:
+    def __init__(self, keyspace: Owner, /, *step: Any) -> None:
+        """``step`` ends a rollback of this savepoint. Unlike those in ``log``, it does not pass to an outer one."""
+        self._arguments: tuple[Any, ...] = keyspace, *step
         self._keyspace, self._snapshot_version = keyspace, keyspace.snapshot_version
         self.outer: Self | None = keyspace.savepoint
         self.is_open = True
@@ -46,7 +48,7 @@ class SavepointBase:
         self.effects: list[tuple[Any, ...]]
         """Like ``log``, the calls that wait for the commit."""
         self.logging: list[Any]
-        """The containers that append to ``log``. Nested savepoints share these three lists."""
+        """The containers that log changes for the outermost one. Nested savepoints share these three lists."""
         if (outer := self.outer) is None:
             self.log, self.effects, self.logging = [], [], []
         else:
@@ -96,6 +98,7 @@ class SavepointBase:
             while self.logging:
                 self.logging.pop().stop_logging()
             self.log.clear()  # a flushed database is freed in steps only if nothing else refers to it
+        self._arguments = ()
         self.keys.clear()
         self.edits.clear()
         self.unsaved.clear()

@@ -33,8 +33,9 @@ static Savepoint *outermost(PyTypeObject *type, PyObject *keyspace)
     return self;
 }
 
-static int open_savepoint(Savepoint *self)
+static int open_savepoint(Savepoint *self, PyObject *arguments)
 {
+    Py_XSETREF(self->arguments, Py_NewRef(arguments));
     self->log_length = PyList_GET_SIZE(self->log);
     self->effects_length = PyList_GET_SIZE(self->effects);
     self->is_open = 1;
@@ -45,7 +46,7 @@ static int open_savepoint(Savepoint *self)
 
 static PyObject *Savepoint_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
 {
-    PyObject *keyspace = has_arguments(PyTuple_GET_SIZE(args), 1, 1) ? PyTuple_GET_ITEM(args, 0) : NULL;
+    PyObject *keyspace = has_arguments(PyTuple_GET_SIZE(args), 1, PY_SSIZE_T_MAX) ? PyTuple_GET_ITEM(args, 0) : NULL;
     PyObject *outer = keyspace ? PyObject_GetAttr(keyspace, name_savepoint) : NULL;
     Savepoint *self = NULL;
     if (outer == Py_None)
@@ -55,7 +56,7 @@ static PyObject *Savepoint_new(PyTypeObject *type, PyObject *args, PyObject *Py_
     else if (outer)
         PyErr_SetString(PyExc_TypeError, "the keyspace's savepoint is of another type");
     Py_XDECREF(outer);
-    if (self && !open_savepoint(self))
+    if (self && !open_savepoint(self, args))
         Py_CLEAR(self);
     return (PyObject *)self;
 }
@@ -138,6 +139,7 @@ static PyObject *Savepoint_release(Savepoint *self, PyObject *Py_UNUSED(none))
 {
     if (!drain(self->held, release_table) || (self->outer == Py_None && !(drain(self->logging, end_logging) && clear_list(self->log))))
         return NULL;
+    Py_CLEAR(self->arguments);
     clear_keys(self->keys);
     PyDict_Clear(self->edits);
     PyDict_Clear(self->unsaved);
@@ -161,7 +163,7 @@ static PyObject *Savepoint_commit(Savepoint *self, PyObject *Py_UNUSED(none))
 /* ---------------------------------------------------------------- the type */
 #define EACH_OBJECT(F, self) \
     F(self->keyspace); F(self->snapshot_version); F(self->outer); F(self->keys); F(self->edits); \
-    F(self->unsaved); F(self->held); F(self->log); F(self->effects); F(self->logging)
+    F(self->unsaved); F(self->held); F(self->log); F(self->effects); F(self->logging); F(self->arguments)
 
 /* There is no tp_clear, so that no container is ever NULL. Every cycle passes through the keyspace, a dict or a list. */
 static int Savepoint_traverse(Savepoint *self, visitproc visit, void *arg)
@@ -188,6 +190,7 @@ static PyMethodDef SAVEPOINT_METHODS[] = {
 static PyMemberDef SAVEPOINT_MEMBERS[] = {
     {"_keyspace", T_OBJECT_EX, offsetof(Savepoint, keyspace), READONLY, NULL},
     {"_snapshot_version", T_OBJECT_EX, offsetof(Savepoint, snapshot_version), READONLY, NULL},
+    {"_arguments", T_OBJECT_EX, offsetof(Savepoint, arguments), READONLY, NULL},
     {"outer", T_OBJECT_EX, offsetof(Savepoint, outer), READONLY, NULL},
     {"keys", T_OBJECT_EX, offsetof(Savepoint, keys), READONLY, NULL},
     {"edits", T_OBJECT_EX, offsetof(Savepoint, edits), READONLY, NULL},

@@ -61,7 +61,7 @@ static int save_container(Savepoint *savepoint, PyObject *container, int is_new)
 {
     PyObject *result;
     int saved;
-    if (is_new && is_container(container)) { /* the common case needs no Python code */
+    if (is_new && is_container(container) && savepoint->outer == Py_None) { /* the common case needs no Python code */
         result = PyObject_CallMethodOneArg(container, name_save, savepoint->log);
         saved = result && (result != Py_True || !PyList_Append(savepoint->logging, container));
     } else if (is_new ? add_unsaved(savepoint, container) : PyDict_GET_SIZE(savepoint->unsaved)) {

@@ -7,6 +7,7 @@
 typedef struct {
     PyObject_HEAD
     PyObject *keyspace, *snapshot_version, *outer;
+    PyObject *arguments; /* of the constructor, or NULL once the savepoint has ended */
     PyObject *keys, *edits, *unsaved;         /* dicts */
     PyObject *held, *log, *effects, *logging; /* lists */
     Py_ssize_t log_length, effects_length;

@@ -107,6 +107,14 @@ class Group(Journaled, unsaved=["_claim_index"]):
     def copy(self) -> Group:
         return Group.unpack(self.pack())
 
+    def _merge_parts(self, earlier: dict[Any, Any], later: dict[Any, Any], /) -> None:
+        if _ALL_CONSUMERS in later:
+            later[_ALL_CONSUMERS] = [one for one in later[_ALL_CONSUMERS] if earlier.get(one, ()) is not None]
+        super()._merge_parts(earlier, later)
+        for part in later:
+            if type(part) is Consumer and self.consumers.get(part.name) is not part:
+                self._forget_if_new(part)
+
     def _restore(self, before: dict[Any, Any], /) -> None:
         # Rows name their consumers by number, so the changed ones stay out while the consumers are put back.
         ids = sorted(part for part in before if type(part) is bytes)

@@ -24,9 +24,9 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from operator import itemgetter, setitem
+from operator import itemgetter
 from struct import Struct
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
@@ -36,7 +36,7 @@ from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.id_rows import row_prefixes
 from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
-from raftkv.util.undo import UndoLog
+from raftkv.util.undo import UndoLog, merges
 
 Id: TypeAlias = bytes
 Entry: TypeAlias = tuple[Id, list[bytes]]
@@ -318,11 +318,25 @@ class _Saved:
     lengths. Any other edit of an old block is made to a copy.
     """
 
-    log: UndoLog
     count: int
     """The number of old blocks that are left. They precede the new ones."""
     logged: dict[Id, Block | SealedBlock]
-    """The old blocks that a step of the log puts back, by their first ID."""
+    """The old blocks that a step puts back, by their first ID."""
+    steps: list[tuple[int, Any, tuple[Any, ...]]]
+    """Each has a position, and a list of dropped blocks or else one block with any arguments for ``cut_back``."""
+
+    def log_block(self, number: int, block: Block | SealedBlock, sizes: tuple[Any, ...] = ()) -> None:
+        """Allow a block to be replaced or appended to."""
+        if number < self.count and block.first not in self.logged:
+            self.logged[block.first] = block
+            if not sizes and type(block) is Block:
+                sizes = block.rows[: _HEAD.size], len(block.rows), len(block.data)
+            self.steps.append((number, block, sizes))
+
+    def log_drop(self, start: int, blocks: list[Block | SealedBlock]) -> None:
+        if old := blocks[: max(self.count - start, 0)]:
+            self.steps.append((start, old, ()))
+            self.count -= len(old)
 
 
 class Stream:
@@ -431,10 +445,11 @@ class Stream:
     # ------------------------------------------------------------ savepoints
     def save(self, log: UndoLog) -> bool:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
-        count = len(self.blocks)
-        log.append((Stream._restore, self, self._saved, count, self._counts[:], self.deleted_id, self.groups.copy()))
-        self._saved = _Saved(log, count, {})
-        self._log_block(self._saved, count - 1)
+        earlier, count = self._saved, len(self.blocks)
+        saved = self._saved = _Saved(count, {}, [])
+        log.append((Stream._undo, self, saved, earlier, self._counts[:], self.deleted_id, self.groups.copy()))
+        if count:
+            saved.log_block(count - 1, self.blocks[-1])
         for group in self.groups.values():
             group.save(log)
         return True
@@ -444,19 +459,25 @@ class Stream:
         for group in self.groups.values():
             group.stop_logging()
 
-    def _restore(
-        self, saved: _Saved | None, count: int, counts: bytearray, deleted_id: Id, groups: dict[bytes, Group]
+    def _undo(
+        self, saved: _Saved, earlier: _Saved | None, counts: bytearray, deleted_id: Id, groups: dict[bytes, Group]
     ) -> None:
-        del self.blocks[count:]
-        self._saved, self._counts[:], self.deleted_id, self.groups = saved, counts, deleted_id, groups
+        del self.blocks[saved.count :]
+        for number, old, sizes in reversed(saved.steps):
+            self.blocks[slice(number, number) if type(old) is list else number] = old
+            if sizes:
+                old.cut_back(*sizes)
+        self._saved, self._counts[:], self.deleted_id, self.groups = earlier, counts, deleted_id, groups
 
-    def _log_block(self, saved: _Saved, number: int) -> None:
-        """Allow a block to be replaced or appended to."""
-        if 0 <= number < saved.count and (block := self.blocks[number]).first not in saved.logged:
-            saved.logged[block.first] = block
-            saved.log.append((setitem, self.blocks, number, block))
-            if type(block) is Block:
-                saved.log.append((Block.cut_back, block, block.rows[: _HEAD.size], len(block.rows), len(block.data)))
+    @merges(_undo)
+    def _merge(self, saved: _Saved, earlier: _Saved | None, *_state: object) -> None:
+        self._saved = earlier
+        if earlier is not None:
+            for number, old, sizes in saved.steps:
+                if type(old) is list:
+                    earlier.log_drop(number, old)
+                else:
+                    earlier.log_block(number, old, sizes)
 
     # ------------------------------------------------------------ counters
     @property
@@ -571,19 +592,17 @@ class Stream:
         """Like ``opened``, for a block that was just read: a copy costs less than decoding it again."""
         block = self.blocks[number]
         if (saved := self._saved) is not None:
-            self._log_block(saved, number)
+            saved.log_block(number, block)
             if saved.logged.get(block.first) is block:
                 return block.readable().copy()
         return block if isinstance(block, Block) else block.readable().copy()
 
     def _drop_blocks(self, start: int, stop: int) -> None:
-        saved = self._saved
-        if saved is not None and (old := self.blocks[start : min(stop, saved.count)]):
-            saved.log.append((setitem, self.blocks, slice(start, start), old))
-            saved.count -= len(old)
+        if (saved := self._saved) is not None:
+            saved.log_drop(start, self.blocks[start:stop])
         del self.blocks[start:stop]
-        if saved is not None:
-            self._log_block(saved, len(self.blocks) - 1)
+        if saved is not None and self.blocks:
+            saved.log_block(len(self.blocks) - 1, self.blocks[-1])
 
     def _put_back(self, number: int, block: Block, removed: int) -> None:
         """Store a block that has lost entries. The first and the last stay open, because that is where queues change."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from operator import attrgetter
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 UndoLog: TypeAlias = list[tuple[Any, ...]]
 """Each step is a function, followed by its arguments."""
+_F = TypeVar("_F", bound=Callable[..., None])
+_MERGES: Final[dict[Callable[..., None], Callable[..., None]]] = {}
 
 
 def undo(log: UndoLog, length: int) -> None:
@@ -16,6 +18,26 @@ def undo(log: UndoLog, length: int) -> None:
         function, *args = log[last]
         function(*args)
         del log[last:]
+
+
+def merge(steps: UndoLog) -> None:
+    """Leave a value as if the ``save`` that appended ``steps`` had not been called. The caller then drops them.
+
+    Copies need nothing. The changes that were logged since pass to the previous ``save``, if that was logging.
+    """
+    for step in reversed(steps):
+        if (function := _MERGES.get(step[0])) is not None:
+            function(*step[1:])
+
+
+def merges(step: Callable[..., None]) -> Callable[[_F], _F]:
+    """Declare what :func:`merge` calls for a step with which logging begins. It gets the step's arguments."""
+
+    def declare(function: _F) -> _F:
+        _MERGES[step] = function
+        return function
+
+    return declare
 
 
 def save_item(log: UndoLog, items: dict[Any, Any], key: object) -> None:
@@ -78,3 +100,13 @@ class Journaled:
         self._restore(before)
         for name, content in zip(self._saved_slots, slots, strict=True):
             setattr(self, name, content)
+
+    @merges(_undo)
+    def _merge(self, before: dict[Any, Any], slots: tuple[Any, ...]) -> None:
+        self._before = slots[self._saved_slots.index("_before")]
+        if self._before is not None:
+            self._merge_parts(self._before, before)
+
+    def _merge_parts(self, earlier: dict[Any, Any], later: dict[Any, Any], /) -> None:
+        for part, old in later.items():
+            earlier.setdefault(part, old)

@@ -93,8 +93,7 @@ class Rows(dict[bytes, _Value], Undoable):
         self._index_name(name)
         self[name] = value
 
-    def _finish_undo(self, was_logging: bool, /) -> None:
-        super()._finish_undo(was_logging)
+    def _finish_undo(self) -> None:
         if self._positions is not None:
             self._positions.sort(self)
 

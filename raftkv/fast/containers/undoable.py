@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sized
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftkv.util.undo import UndoLog
+from raftkv.util.undo import UndoLog, merges, undo
 
 COPIED_MAX: Final = 64
 """Up to this length, a container is copied when it is saved."""
 SPARE_CHANGES: Final = 64
 """A container that has logged this many changes more than it has elements logs one copy instead of further changes."""
-UNDO_SLOTS: Final = ("_log", "_logged", "_saved_to")
+UNDO_SLOTS: Final = ("_is_stopped", "_log", "_logged")
 
 
 class Undoable:
@@ -25,9 +25,9 @@ class Undoable:
         __slots__ = ()
 
     _log: UndoLog | None
+    """The steps since the latest :meth:`save`. It is None once a copy makes further steps unnecessary."""
     _logged: int
-    _saved_to: UndoLog | None
-    """The log, also while a copy makes further steps unnecessary. A step that held it would form a cycle."""
+    _is_stopped: bool
 
     def save(self, log: UndoLog, /) -> bool:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`. Every savepoint must call this before its first
@@ -39,13 +39,13 @@ class Undoable:
                 log.append((self._restore, self._snapshot()))
                 return False
             self._logged = 0
-        log.append((self._finish_undo, self._log is not None))
-        self._log = self._saved_to = log
+        earlier, self._log, self._is_stopped = self._log, [], False
+        log.append((Undoable._undo, self, self._log, earlier))
         return True
 
     def stop_logging(self) -> None:
         """Stop adding steps to the log of :meth:`save`, if any are being added."""
-        self._log = self._saved_to = None
+        self._log, self._is_stopped = None, True
 
     def _note(self, *step: Any) -> None:
         if self._log is not None:
@@ -60,9 +60,20 @@ class Undoable:
             self._log.append((self._restore, self._snapshot()))
             self._log = None
 
-    def _finish_undo(self, was_logging: bool, /) -> None:
-        """Go on logging if an outer savepoint relies on that."""
-        self._log = self._saved_to if was_logging else None
+    def _undo(self, steps: UndoLog, earlier: UndoLog | None) -> None:
+        undo(steps, 0)
+        self._log = None if self._is_stopped else earlier
+        self._finish_undo()
+
+    @merges(_undo)
+    def _merge(self, steps: UndoLog, earlier: UndoLog | None) -> None:
+        if earlier is not None:
+            earlier += steps
+        if self._log is not None:
+            self._log = earlier
+
+    def _finish_undo(self) -> None:
+        """Do what a rollback needs once, after its steps."""
 
     def _snapshot(self) -> Any:
         raise NotImplementedError

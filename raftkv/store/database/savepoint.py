@@ -23,7 +23,7 @@ from typing import Any, Protocol, TypeAlias
 from raftkv.fast import SavepointBase
 from raftkv.fast.plain_savepoint import SavedKeys
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.util.undo import undo
+from raftkv.util.undo import UndoLog, merge, undo
 
 
 class StringEdits(list[tuple[int, bytes]]):
@@ -61,7 +61,12 @@ class Savepoint(SavepointBase):
 
     def save_value(self, value: Any) -> None:
         """Call this before a container is edited."""
-        if self.unsaved.pop(id(value), None) is not None and value_type_of(value).save(value, self.log):
+        if self.unsaved.pop(id(value), None) is None:
+            return
+        if self.outer is not None:  # the steps stay together, for _merge_values
+            steps: UndoLog = []
+            self.log.append((_undo_value, steps, value, value_type_of(value).save(value, steps)))
+        elif value_type_of(value).save(value, self.log):
             self.logging.append(value)
 
     def before_flush(self) -> None:
@@ -85,7 +90,7 @@ class Savepoint(SavepointBase):
             ):
                 earlier += edits
                 earlier.size += edits.size
-        saved_before = set()
+        covered = set()
         for database, (images, positions) in self.keys.items():
             outer_images, outer_positions = outer.keys_of(database)
             for key, value in images.items():
@@ -93,24 +98,33 @@ class Savepoint(SavepointBase):
                     outer_images.put_shared(images, key)
                     if id(value) in self.unsaved:
                         outer.unsaved[id(value)] = value
-                elif value is not None and type(value) is not bytes:
-                    saved_before.add(id(value))
+                elif value is not None and type(value) is not bytes and id(value) not in outer.unsaved:
+                    covered.add(id(value))
             for key in positions:
                 if key not in outer_positions and outer_images.get(key) is not None:
                     outer_positions.put_shared(positions, key)
         outer.held.extend(self.held)
         self.held.clear()
-        if saved_before:
-            self._drop_copies(outer, saved_before)
+        if len(self.log) > self._log_length:
+            self._merge_values(outer, covered)
 
-    def _drop_copies(self, outer: Savepoint, containers: set[int]) -> None:
-        """Drop the copies that ``outer`` would not have made, or a loop of hooked writes would keep one for each."""
-        self.log[self._log_length :] = [
-            step
-            for step in self.log[self._log_length :]
-            if not (len(step) == 3 and id(step[1]) in containers and type(step[2]) is type(step[1]))
-            or outer.unsaved.pop(id(step[1]), None) is not None
-        ]
+    def _merge_values(self, outer: Savepoint, covered: set[int]) -> None:
+        """Keep only what ``outer`` would have saved itself, or a loop of hooked writes would keep a copy for each.
+
+        ``covered`` has the ``id`` of the containers that it has saved already, or that are newer than it.
+        """
+        kept = []
+        for step in reversed(self.log[self._log_length :]):
+            if step[0] is _undo_value:
+                _, steps, value, is_logging = step
+                if id(value) in covered:
+                    merge(steps)
+                    continue
+                outer.unsaved.pop(id(value), None)
+                if is_logging and outer.outer is None:
+                    self.logging.append(value)
+            kept.append(step)
+        self.log[self._log_length :] = reversed(kept)
 
     def roll_back(self) -> None:
         """Undo the changes, and drop the calls that wait for the commit. The savepoint must be the innermost."""
@@ -120,12 +134,18 @@ class Savepoint(SavepointBase):
         self.before_flush()
         steps = [step for step in self.log[self._log_length :] if step[0] is _restore_keys]
         undo(self.log, self._log_length)
+        if last_step := self._arguments[1:]:
+            undo([last_step], 0)
         del self.effects[self._effects_length :]
         self._release()
         for _, keys, edits in steps:
             for database, key in chain(edits, *(zip(repeat(database), keys[database][0]) for database in keys)):
                 database.reindex_key(key)
         keyspace.savepoint, keyspace.snapshot_version = self.outer, self._snapshot_version
+
+
+def _undo_value(steps: UndoLog, _value: object, _is_logging: bool) -> None:
+    undo(steps, 0)
 
 
 def _restore_keys(keys: dict[Restorable, SavedKeys], edits: dict[KeyRef, StringEdits]) -> None:

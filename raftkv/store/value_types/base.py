@@ -97,7 +97,9 @@ class ValueType(ABC, Generic[T]):
         """Append to ``log`` the steps that return ``value``, in place, to its present state. It is about to be edited.
 
         The default is a copy. A type whose values can be large logs the inverse of each later change instead, and
-        returns True. It does so until ``value.stop_logging()``. Nested savepoints call this again, with the same log.
+        returns True. It does so until ``value.stop_logging()``. Nested savepoints call this again. So the step must
+        hold those inverses itself, and both it and :func:`raftkv.util.undo.merge` must resume the previous logging.
+        :class:`raftkv.util.undo.Journaled` does all this.
         """
         log.append((take_attributes, value, self.clone(value)))
         return False
