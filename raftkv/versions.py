@@ -41,9 +41,17 @@ LATEST: Final = V11
 """The highest version that this build supports."""
 
 
-def since(version: int) -> range:
-    """Return a capability: the versions that have it. Its ``start`` is the first. An entry stores its version in a byte."""
-    return range(version, 256)
+class Capability(frozenset[int]):
+    """The versions that have some behaviour. Testing a ``range`` would cost several times as much."""
+
+    start: int
+
+
+def since(version: int) -> Capability:
+    """Return a capability whose ``start`` is ``version``. An entry stores its version in a byte."""
+    capability = Capability(range(version, 256))
+    capability.start = version
+    return capability
 
 
 LUA_LOCKS: Final = since(V2)

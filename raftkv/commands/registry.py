@@ -13,6 +13,8 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypedDict, Unpack
 
+import msgspec
+
 from raftkv.commands.args import printable_arg
 from raftkv.commands.cluster_wide import guarded_handler
 from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX, RequestMemory, new_budget
@@ -146,8 +148,7 @@ Publish: TypeAlias = Callable[[bytes, bytes, bytes], object]
 """A callback that receives the command name (PUBLISH or SPUBLISH), the channel and the message."""
 
 
-@dataclass(slots=True)
-class Context:
+class Context(msgspec.Struct, eq=False):
     """The execution context of a data command. Everything that a command can read from it is the same on all
     replicas.
     """
@@ -217,7 +218,7 @@ class Context:
     """Lets the disk tier spill values, if there is one. No command may be running."""
     is_decided: bool = False
     """Whether the commands belong to a transaction that other shards commit too, so that nothing may refuse them."""
-    refused_slots: set[int] = field(default_factory=set)
+    refused_slots: set[int] = msgspec.field(default_factory=set)
     """The slots in which a lock has refused a command."""
     in_transaction: bool = False
     """Whether the command is one of a transaction's, and so cannot be refused and run again by itself."""
@@ -288,6 +289,11 @@ class Context:
         finally:
             self._rng, self.seed = rng, None
 
+
+# Every entry and read round creates a context, which a Struct does in C. Its own __setattr__ would slow scripts down, and
+# serves only to start the garbage collector's tracking, which is on anyway because of the keyspace.
+for _name in ("__setattr__", "__delattr__"):
+    setattr(Context, _name, getattr(object, _name))
 
 KeyFinder: TypeAlias = Callable[[Argv], list[bytes]]
 

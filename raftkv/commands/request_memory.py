@@ -54,25 +54,32 @@ class _Written(NamedTuple):
 class RequestMemory:
     """The budget of one request: the ``spare`` RAM of the smallest member, plus what is ``free`` under ``maxmemory``."""
 
-    __slots__ = ("_written", "held", "limit", "room", "spare", "tiers")
+    __slots__ = ("held", "limit", "room", "spare", "tiers", "written")
 
     def __init__(self, spare: int, free: int, tiers: bool) -> None:
         self.spare, self.tiers = spare, tiers
-        self.limit = limit = spare if tiers or free < 0 else spare + free  # the tier keeps the memory full
-        self.held = self.room = 0 if tiers else limit // _PREPAID_SHARE
+        self.written: dict[tuple[Database, bytes], _Written] = {}
+        self.renew(free)
+
+    def renew(self, free: int) -> None:
+        """Begin another request. :attr:`written` must be empty."""
+        self.limit = self.spare if self.tiers or free < 0 else self.spare + free  # the tier keeps the memory full
+        self.held = self.room = 0 if self.tiers else self.limit // _PREPAID_SHARE
         """``room`` is the unused part of a share that is held from the start. The first writes of a script only take the
         size of their arguments from it, which scripting/native/calls.c does too.
         """
-        self._written: dict[tuple[Database, bytes], _Written] = {}
 
     def require(self, size: int) -> None:
         """Raise LimitError unless ``size`` more bytes fit."""
         if self.held - self.room + size > self.limit:
-            raise LimitError(
-                f"this request needs more than {self.limit} bytes, the most that the node's RAM can hold, so nothing "
-                "was changed. Use fewer keys or less data at once, or give the nodes more RAM",
-                code="OOM",
-            )
+            raise self._refusal()
+
+    def _refusal(self) -> LimitError:
+        return LimitError(
+            f"this request needs more than {self.limit} bytes, the most that the node's RAM can hold, so nothing "
+            "was changed. Use fewer keys or less data at once, or give the nodes more RAM",
+            code="OOM",
+        )
 
     def hold(self, size: int) -> None:
         """Take ``size`` bytes until the request ends, or give them back if it is negative. Raises LimitError."""
@@ -82,21 +89,20 @@ class RequestMemory:
 
     def hold_replies(self, replies: Iterable[Reply]) -> LimitError | None:
         """Count replies that are kept until their transaction ends, and return the error if they do not fit."""
-        try:
-            for reply in replies:
-                if type(reply) not in SMALL:
-                    items, size = measure(reply)
-                    self.hold(items * ELEMENT_BYTES + size)
-        except LimitError as error:
-            return error.with_traceback(None)
+        for reply in replies:
+            if type(reply) not in SMALL:
+                items, size = (1, len(reply)) if type(reply) is bytes else measure(reply)
+                if (held := self.held + items * ELEMENT_BYTES + size) - self.room > self.limit:
+                    return self._refusal()
+                self.held = held
         return None
 
     def before_write(self, database: Database, key: bytes) -> None:
         """Give up the refund for a value that has been flushed or renamed, because it is still in memory."""
-        if (written := self._written.get((database, key))) is not None:
+        if (written := self.written.get((database, key))) is not None:
             value = database.stored(key)
             if value is None or len(value) != written.length:
-                del self._written[database, key]
+                del self.written[database, key]
 
     def after_write(self, database: Database, key: bytes, added: int, *, is_replaced: bool = False) -> None:
         """Count a write that has added at most ``added`` bytes to a key. This may exceed the limit.
@@ -104,7 +110,7 @@ class RequestMemory:
         The value from before the request is never refunded, because the savepoint keeps it. Neither are the edits of a
         collection, which its undo log keeps.
         """
-        size, held, _, length_max = self._written.pop((database, key), _NOTHING)
+        size, held, _, length_max = self.written.pop((database, key), _NOTHING)
         self.held += WRITE_BYTES + len(key) - held
         if (value := database.stored(key)) is None:
             return
@@ -120,7 +126,7 @@ class RequestMemory:
         held = 0 if spills and size <= min(self.limit // _SPILLED_SHARE, RECORD_BYTES_MAX) else size
         self.held += held
         if size:
-            self._written[database, key] = _Written(size, held, len(value), max(len(value), length_max))
+            self.written[database, key] = _Written(size, held, len(value), max(len(value), length_max))
             self.held += PAIR_BYTES * (length_max < 0)
         if self.held > 2 * self.limit // _PREPAID_SHARE:  # so that a later DEL comes here too, for its refund
             self.held, self.room = self.held - self.room, 0

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+import msgspec
+
 from raftkv.protocol.replies import Reply
 
 if TYPE_CHECKING:
@@ -141,8 +143,7 @@ EventRule: TypeAlias = Callable[[Write], Iterable[Event]]
 
 
 # ------------------------------------------------------------------ script costs
-@dataclass(slots=True)
-class ExecutedCommand:
+class ExecutedCommand(msgspec.Struct):
     """A command that a script has just run."""
 
     db: Database

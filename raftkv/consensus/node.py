@@ -45,7 +45,7 @@ from raftkv.replicator import (
 )
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
-from raftkv.versions import AUTOPILOT, MEMBER_CALLS, PEER_MESSAGES, PLACEMENT, REPAIR, RESTRICTED_VOTES
+from raftkv.versions import AUTOPILOT, MEMBER_CALLS, PEER_MESSAGES, PLACEMENT, REPAIR, RESTRICTED_VOTES, Capability
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
@@ -319,7 +319,7 @@ class RaftNode:
         self._notify_link(peer, up)
         self._schedule_tick()
 
-    def _has(self, capability: range, peer: str) -> bool:
+    def _has(self, capability: Capability, peer: str) -> bool:
         return self.links.info.get(peer, UNKNOWN_PEER).version in capability
 
     def _on_preferred_transfer(self, target: str) -> None:
@@ -515,7 +515,7 @@ class RaftNode:
         """Whether ``peer`` can be reached, and can be asked to enforce an ACL change and to drain its eventual writes."""
         return self.supports(peer, MEMBER_CALLS)
 
-    def supports(self, peer: str, capability: range) -> bool:
+    def supports(self, peer: str, capability: Capability) -> bool:
         """Whether ``peer`` can be reached, and its release has the capability (:mod:`raftkv.versions`)."""
         return self._has(capability, peer) and self.links.both_ways(peer)
 

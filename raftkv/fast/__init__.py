@@ -23,6 +23,7 @@
   and :func:`weigh_key` measure strings and keys, and :func:`delete_keys` evicts;
 * :class:`ColdValue` stands for a value on disk, :class:`ColdTotals` counts such values, and :func:`holds_cold_values`
   looks for them in a slot;
+* :func:`database_parts` collects the arguments that describe a database to :func:`run` and to scripts;
 * :class:`SavepointBase` opens and commits the savepoint of a script or transaction;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
@@ -74,6 +75,7 @@ try:
         capture_strings,
         count_registers,
         count_rows_below,
+        database_parts,
         decode_scalars,
         decode_score,
         delete_keys,
@@ -124,6 +126,7 @@ except ImportError:
         ClientSocket,
         apply_strings,
         capture_strings,
+        database_parts,
         decode_scalars,
         delete_keys,
         encode_reply,
@@ -177,6 +180,7 @@ __all__ = [
     "capture_strings",
     "count_registers",
     "count_rows_below",
+    "database_parts",
     "decode_scalars",
     "decode_score",
     "delete_keys",

@@ -9,6 +9,7 @@ from raftkv.fast.containers.sorted_rows import count_rows_below as count_rows_be
 from raftkv.fast.plain import ClientSocket as ClientSocket
 from raftkv.fast.plain import apply_strings as apply_strings
 from raftkv.fast.plain import capture_strings as capture_strings
+from raftkv.fast.plain import database_parts as database_parts
 from raftkv.fast.plain import decode_scalars as decode_scalars
 from raftkv.fast.plain import delete_keys as delete_keys
 from raftkv.fast.plain import encode_reply as encode_reply

@@ -26,6 +26,7 @@ KeywordFunction parse_decimal;                            /* numbers.c */
 FastFunction interleave, within_bounds;                   /* numbers.c */
 Function decode_score;                                    /* numbers.c */
 FastFunction parse;                                       /* parse.c */
+FastFunction database_parts;                              /* parts.c */
 FastFunction key_has_prefix;                              /* prefixes.c */
 Function split_by_shard, merge_replies, advance_replies;  /* proxy.c */
 Function split_replies, decode_scalars;                   /* replies.c */

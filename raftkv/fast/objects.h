@@ -22,29 +22,26 @@
     F(name_after, "_after_fast_path")              \
     F(name_append, "append")                       \
     F(name_blocks, "blocks")                       \
-    F(name_charges, "charges")                     \
     F(name_counts, "_counts")                      \
     F(name_decrypt, "decrypt")                     \
     F(name_encrypt, "encrypt")                     \
-    F(name_grown, "grown")                         \
+    F(name_eventual, "eventual")                   \
     F(name_items, "items")                         \
-    F(name_last_savepoint, "last_savepoint")       \
     F(name_merge_into, "_merge_into")              \
+    F(name_prefixes, "prefixes")                   \
     F(name_release_positions, "release_positions") \
     F(name_replies, "replies")                     \
-    F(name_room, "room")                           \
     F(name_save, "save")                           \
     F(name_save_value, "save_value")               \
     F(name_saved, "_saved")                        \
-    F(name_savepoint, "savepoint")                 \
     F(name_sealed, "sealed")                       \
     F(name_sequence, "sequence")                   \
     F(name_session, "session")                     \
     F(name_session_run, "RAFT.SESSION RUN")        \
-    F(name_snapshot_version, "snapshot_version")   \
     F(name_stop_logging, "stop_logging")           \
     F(name_tail, "tail")                           \
     F(name_ttl_ms, "ttl_ms")                       \
+    F(name_undo_appends, "_undo_appends")          \
     F(name_used_ms, "used_ms")
 
 #define DECLARE_NAME(variable, text) extern PyObject *variable;

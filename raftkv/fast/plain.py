@@ -265,6 +265,13 @@ def read_groups(
     return [], at
 
 
+def database_parts(
+    _database: object, _changed_keys: list[bytes], _slot_states: bytearray | None, _writes: bool, _room: int, /
+) -> tuple[Any, ...] | None:
+    """Return what ``Database._fast_path_args`` would, or None if the caller has to ask that."""
+    return None
+
+
 def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, int]:
     """Delete keys in order, stopping at the first key that a client is blocked on or that has field TTLs. The key
     filter does not apply.

@@ -41,7 +41,7 @@ class SavepointBase:
         self.edits: dict[tuple[Any, bytes], Any] = {}
         """The edits of long strings, up to the moment when their key got a before-image, if it has one."""
         self.unsaved: dict[int, Any] = {}
-        """By ``id``, the containers among the before-images that have not been edited yet. Others need no undo."""
+        """By ``id``, the containers among the before-images that must be saved before an edit. Others need not be."""
         self.held: list[KeyTable] = []
         """The tables that keep the saved positions valid."""
         self.log: UndoLog

@@ -1,7 +1,11 @@
 /* The type SavepointBase. plain_savepoint.py is the same in Python and documents it. */
+#include "attributes.h"
 #include "savepoints.h"
 
 #include <structmember.h>
+
+static Attribute savepoint_attribute = {.name = "savepoint"}, last_savepoint_attribute = {.name = "last_savepoint"},
+                 snapshot_version_attribute = {.name = "snapshot_version"};
 
 /* Return a new reference to a list that nested savepoints share. */
 #define SHARED_LIST(outer, member) ((outer) == Py_None ? PyList_New(0) : Py_NewRef(((Savepoint *)(outer))->member))
@@ -24,11 +28,11 @@ static Savepoint *allocate(PyTypeObject *type, PyObject *keyspace, PyObject *out
  * Allocating its parts would add 5% to a short script. */
 static Savepoint *outermost(PyTypeObject *type, PyObject *keyspace)
 {
-    Savepoint *self = (Savepoint *)PyObject_GetAttr(keyspace, name_last_savepoint);
+    Savepoint *self = (Savepoint *)get_attribute(keyspace, &last_savepoint_attribute);
     if (!self || (Py_IS_TYPE(self, type) && Py_REFCNT(self) == 2 && self->is_committed))
         return self;
     Py_DECREF(self);
-    if ((self = allocate(type, keyspace, Py_None)) && PyObject_SetAttr(keyspace, name_last_savepoint, (PyObject *)self))
+    if ((self = allocate(type, keyspace, Py_None)) && set_attribute(keyspace, &last_savepoint_attribute, (PyObject *)self))
         Py_CLEAR(self);
     return self;
 }
@@ -40,14 +44,14 @@ static int open_savepoint(Savepoint *self, PyObject *arguments)
     self->effects_length = PyList_GET_SIZE(self->effects);
     self->is_open = 1;
     self->is_committed = self->has_flushed = 0;
-    Py_XSETREF(self->snapshot_version, PyObject_GetAttr(self->keyspace, name_snapshot_version));
-    return self->snapshot_version && !PyObject_SetAttr(self->keyspace, name_savepoint, (PyObject *)self);
+    Py_XSETREF(self->snapshot_version, get_attribute(self->keyspace, &snapshot_version_attribute));
+    return self->snapshot_version && !set_attribute(self->keyspace, &savepoint_attribute, (PyObject *)self);
 }
 
 static PyObject *Savepoint_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
 {
     PyObject *keyspace = has_arguments(PyTuple_GET_SIZE(args), 1, PY_SSIZE_T_MAX) ? PyTuple_GET_ITEM(args, 0) : NULL;
-    PyObject *outer = keyspace ? PyObject_GetAttr(keyspace, name_savepoint) : NULL;
+    PyObject *outer = keyspace ? get_attribute(keyspace, &savepoint_attribute) : NULL;
     Savepoint *self = NULL;
     if (outer == Py_None)
         self = outermost(type, keyspace);
@@ -61,7 +65,7 @@ static PyObject *Savepoint_new(PyTypeObject *type, PyObject *args, PyObject *Py_
     return (PyObject *)self;
 }
 
-static PyObject *Savepoint_keys_of(Savepoint *self, PyObject *database)
+PyObject *Savepoint_keys_of(Savepoint *self, PyObject *database)
 {
     PyObject *keys = PyDict_GetItemWithError(self->keys, database);
     if (keys)
@@ -152,7 +156,7 @@ static PyObject *Savepoint_commit(Savepoint *self, PyObject *Py_UNUSED(none))
     if (!self->is_open)
         Py_RETURN_NONE;
     self->is_open = 0;
-    if (PyObject_SetAttr(self->keyspace, name_savepoint, self->outer) ||
+    if (set_attribute(self->keyspace, &savepoint_attribute, self->outer) ||
         (is_nested && !succeeded(PyObject_CallMethodOneArg((PyObject *)self, name_merge_into, self->outer))) ||
         !succeeded(Savepoint_release(self, NULL)) || (!is_nested && !drain(self->effects, run_effect)))
         return NULL;

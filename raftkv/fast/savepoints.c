@@ -2,8 +2,10 @@
 #include "cold.h"
 #include "containers/containers.h"
 #include "run.h"
+#include "streams.h"
 
 enum { LONG_STRING_BYTES = 16 * 1024 }; /* as in undoing.py */
+enum { SHORT_LOG_STEPS = 16 };          /* beyond this, a stream is saved once instead of at each XADD */
 
 static inline PyObject *part(const Run *run, int number) { return PyTuple_GET_ITEM(run->savepoint, number); }
 
@@ -62,7 +64,9 @@ static int save_container(Savepoint *savepoint, PyObject *container, int is_new)
     PyObject *result;
     int saved;
     if (is_new && is_container(container) && savepoint->outer == Py_None) { /* the common case needs no Python code */
-        result = PyObject_CallMethodOneArg(container, name_save, savepoint->log);
+        result = PyType_HasFeature(Py_TYPE(container), Py_TPFLAGS_HEAPTYPE) /* a subclass may override it */
+                     ? PyObject_CallMethodOneArg(container, name_save, savepoint->log)
+                     : container_save(container, savepoint->log);
         saved = result && (result != Py_True || !PyList_Append(savepoint->logging, container));
     } else if (is_new ? add_unsaved(savepoint, container) : PyDict_GET_SIZE(savepoint->unsaved)) {
         result = PyObject_CallMethodOneArg((PyObject *)savepoint, name_save_value, container);
@@ -72,6 +76,15 @@ static int save_container(Savepoint *savepoint, PyObject *container, int is_new)
     }
     Py_XDECREF(result);
     return saved;
+}
+
+/* Saving a stream and its groups costs several times as much as XADD. So it stays unsaved until any other edit. */
+static int save_for_append(Savepoint *savepoint, KeyTable *images, const Key *key, Record *record)
+{
+    PyObject *stream = record_object(record), *id = save_unedited(savepoint, images, key, record) ? PyLong_FromVoidPtr(stream) : NULL;
+    int is_unsaved = id ? PyDict_Contains(savepoint->unsaved, id) : -1;
+    Py_XDECREF(id);
+    return is_unsaved > 0 ? save_stream_end(stream, savepoint->log) : !is_unsaved;
 }
 
 static inline int replaces_value(const Command *command)
@@ -93,6 +106,9 @@ static Outcome save_key(const Run *run, const Command *command, const Key *key)
         return FALLBACK;
     if (!container || !edits_value(command))
         return save_unedited(savepoint_of(run), images_of(run), key, record) ? DONE : FAILED;
+    if (command->run == xadd && savepoint_of(run)->outer == Py_None && PyList_GET_SIZE(savepoint_of(run)->log) < SHORT_LOG_STEPS &&
+        is_stream(container))
+        return save_for_append(savepoint_of(run), images_of(run), key, record) ? DONE : FAILED;
     is_new = save_image(images_of(run), key, record);
     return is_new >= 0 && save_container(savepoint_of(run), container, is_new) ? DONE : FAILED;
 }

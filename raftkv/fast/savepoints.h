@@ -18,6 +18,9 @@ extern PyTypeObject SavepointType;
 
 enum { SAVED_SAVEPOINT, SAVED_KEYS, SAVED_ITEMS }; /* of run->savepoint */
 
+/* Return a new reference to the SavedKeys of a database. */
+PyObject *Savepoint_keys_of(Savepoint *self, PyObject *database);
+
 /* Return whether an object has the form of SavedKeys. */
 int is_saved_keys(PyObject *keys);
 

@@ -228,11 +228,21 @@ static Outcome trim(PyObject *blocks, char *numbers, long long most)
     return !gone || !PyList_SetSlice(blocks, 0, gone, NULL) ? DONE : FAILED;
 }
 
+static inline char *digits_before(char *end, uint64_t number)
+{
+    do
+        *--end = (char)('0' + number % 10);
+    while (number /= 10);
+    return end;
+}
+
 static Outcome reply_id(Run *run, Id id)
 {
     char text[2 * LINE_MAX_BYTES];
-    int size = snprintf(text, sizeof text, "%llu-%llu", (unsigned long long)id.ms, (unsigned long long)id.sequence);
-    return put_string(&run->replies, text, size) ? DONE : FALLBACK;
+    char *end = text + sizeof text, *at = digits_before(end, id.sequence);
+    *--at = '-';
+    at = digits_before(at, id.ms);
+    return put_string(&run->replies, at, end - at) ? DONE : FALLBACK;
 }
 
 int is_stream(PyObject *value)
@@ -253,10 +263,16 @@ static inline Id next_id(Id before, long long now_ms)
 
 /* Return whether trimming may remove a block after one more entry, while the stream logs for a savepoint. Python has to
    log that. Appending needs no logging: see _Saved in raftkv/store/stream.py. */
-static int must_log_trim(PyObject *stream, PyObject *blocks, const char *numbers, long long most)
+static int must_log_trim(const Run *run, PyObject *stream, PyObject *blocks, const char *numbers, long long most)
 {
     return most >= 0 && (long long)read64(numbers + ID_BYTES) + 1 - entries_in(PyList_GET_ITEM(blocks, 0)) >= most &&
-           borrow_attr(stream, name_saved) != Py_None;
+           (run->savepoint || borrow_attr(stream, name_saved) != Py_None);
+}
+
+static inline int has_blocks(PyObject *counts, PyObject *blocks)
+{
+    return counts && blocks && PyByteArray_CheckExact(counts) && PyByteArray_GET_SIZE(counts) == COUNTS_BYTES &&
+           PyList_CheckExact(blocks) && PyList_GET_SIZE(blocks);
 }
 
 /* Get the counters and blocks of the stream at the key. FALLBACK if it has no block, or must log a trim to `most`. */
@@ -268,11 +284,33 @@ static Outcome lookup_stream(const Run *run, const Call *call, long long most, c
         return FALLBACK;
     counts = borrow_attr(stream, name_counts);
     *blocks = borrow_attr(stream, name_blocks);
-    if (!counts || !*blocks || !PyByteArray_CheckExact(counts) || PyByteArray_GET_SIZE(counts) != COUNTS_BYTES ||
-        !PyList_CheckExact(*blocks) || !PyList_GET_SIZE(*blocks))
+    if (!has_blocks(counts, *blocks))
         return FALLBACK;
     *numbers = PyByteArray_AS_STRING(counts);
-    return must_log_trim(stream, *blocks, *numbers, most) ? FALLBACK : DONE;
+    return must_log_trim(run, stream, *blocks, *numbers, most) ? FALLBACK : DONE;
+}
+
+int save_stream_end(PyObject *stream, PyObject *log)
+{
+    PyObject *counts = borrow_attr(stream, name_counts), *blocks = borrow_attr(stream, name_blocks), *last, *function, *end, *step;
+    char packed[COUNTS_BYTES + HEAD_BYTES + 3 * 8], *sizes = packed + COUNTS_BYTES + HEAD_BYTES; /* _END in stream.py */
+    Block block;
+    int saved;
+    if (!has_blocks(counts, blocks) || !open_block(last = PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block))
+        return !PyErr_Occurred(); /* xadd() will fall back */
+    memcpy(packed, PyByteArray_AS_STRING(counts), COUNTS_BYTES);
+    memcpy(packed + COUNTS_BYTES, PyByteArray_AS_STRING(block.rows), HEAD_BYTES);
+    write_big(sizes, (uint64_t)PyByteArray_GET_SIZE(block.rows), 8);
+    write_big(sizes + 8, (uint64_t)PyByteArray_GET_SIZE(block.data), 8);
+    write_big(sizes + 16, (uint64_t)PyList_GET_SIZE(blocks), 8);
+    function = PyObject_GetAttr(stream_type, name_undo_appends);
+    end = function ? PyBytes_FromStringAndSize(packed, sizeof packed) : NULL;
+    step = end ? PyTuple_Pack(4, function, stream, last, end) : NULL;
+    saved = step && !PyList_Append(log, step);
+    Py_XDECREF(step);
+    Py_XDECREF(end);
+    Py_XDECREF(function);
+    return saved;
 }
 
 Outcome xadd(Run *run, const Call *call)

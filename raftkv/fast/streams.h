@@ -55,3 +55,6 @@ typedef struct {
 int open_block(PyObject *found, Block *block);
 PyObject *bytearray_of(const char *from, Py_ssize_t size);
 int is_stream(PyObject *value);
+
+/* Log the step that undoes what xadd() appends from now on. Return false on an exception. */
+int save_stream_end(PyObject *stream, PyObject *log);

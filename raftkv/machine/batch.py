@@ -37,8 +37,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv.errors import InvariantError
-from raftkv.fast import read_groups
+from raftkv.fast import parse, read_groups
 from raftkv.protocol.parser import parse_in_chunks
+from raftkv.util.chunking import CHUNK_SIZE
 from raftkv.versions import LATEST
 
 VERSION: Final = LATEST
@@ -215,6 +216,8 @@ def groups(entry: bytes | memoryview, at: int = _ENTRY_BYTES) -> list[Group]:
             raise InvariantError(msg)
         if kind == PLAIN:
             found.append(new_group((PLAIN, database, commands, entry[at : at + size], (), None, ())))
+        elif kind == TXN and (start := at + len(_NO_WATCHES)) <= at + size and entry[at:start] == _NO_WATCHES:
+            found.append(new_group((TXN, database, commands, entry[start : at + size], (), None, ())))  # saves calls
         else:
             found.append(_decode(kind, database, commands, entry[at : at + size]))
         at += size
@@ -272,9 +275,10 @@ def commands_in(group: Group) -> list[list[bytes]]:
     """Parse the RESP commands in one item of a log entry, such as a transaction. Raise InvariantError if the item does
     not hold exactly the number of commands that its header declares.
     """
-    size = len(group.data)
-    commands, end = parse_in_chunks(group.data, group.commands)
-    if len(commands) != group.commands or end != size:
+    data, count = group.data, group.commands
+    size = len(data)
+    commands, end = parse(data, 0, count, size, size) if count <= CHUNK_SIZE else parse_in_chunks(data, count)
+    if len(commands) != count or end != size:
         msg = f"log entry holds a group of {size} bytes that are not the {group.commands} commands declared"
         raise InvariantError(msg)
     return commands

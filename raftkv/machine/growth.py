@@ -31,6 +31,7 @@ from raftkv.machine.alarms import takes_space
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.index_builds import document_bytes, estimated_bytes
+from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import direct_bytes, element_bytes, is_container, total_bytes
 from raftkv.versions import GROWTH_CEILING, INDEX_METERING
@@ -42,6 +43,7 @@ CHARGES_KEPT: Final = 16
 
 The limit keeps the next check cheap.
 """
+_SHORT_ARGS_MAX: Final = 16
 
 Run: TypeAlias = Callable[[Context, Argv], Reply]
 Evict: TypeAlias = Callable[[Context, int], int]
@@ -74,6 +76,30 @@ class GrowthLimit:
     and ``run`` executes one command without counting it. ``on_full`` is called when not enough memory can be freed.
     """
 
+    __slots__ = (
+        "_depth",
+        "_evict",
+        "_idle_budget",
+        "_idle_limits",
+        "_index",
+        "_needing_memory",
+        "_on_full",
+        "_one_key",
+        "_reads",
+        "_run",
+        "_runner",
+        "_short_writes",
+        "_taking_space",
+        "_tracked",
+        "amplifying",
+        "ceiling",
+        "charges",
+        "grown",
+        "in_transaction",
+        "scripts",
+        "untracked",
+    )
+
     def __init__(self, runner: CommandRunner, run: Run, on_full: Callable[[], None]) -> None:
         self._runner = runner
         self._run = run
@@ -93,9 +119,15 @@ class GrowthLimit:
         self._reads = frozenset(name for name, command in TABLE.items() if not (command.write or command.subcommands))
         self._taking_space = {name: takes_space(command) for name, command in TABLE.items() if not command.subcommands}
         self._needing_memory = frozenset(name for name, growth in self._tracked.items() if growth is not Growth.RENAME)
+        self._short_writes: dict[tuple[bytes, int], Command] = {}
+        """The results of :func:`_as_write` for the common spellings of commands without subcommands, by call length."""
         self._depth = 0
-        """The current nesting depth of scripts and transactions."""
+        """The current nesting depth of :meth:`run_atomically`."""
         self.in_transaction = False
+        self._idle_budget: RequestMemory | None = None
+        """That of the last script, for the next one to reuse. Creating one would add a tenth to a short script."""
+        self._idle_limits: JobLimits | None = None
+        """The limits from which it was made."""
         self._index = 0
         self.charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
@@ -146,7 +178,8 @@ class GrowthLimit:
             replies = run(context, commands)
         finally:
             self._depth -= 1
-        self.settle(context, commands)
+        if self.ceiling is not None and self.grown > self.ceiling:
+            self.settle(context, commands)
         return replies
 
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
@@ -160,6 +193,7 @@ class GrowthLimit:
             self.ceiling is None
             or self.grown <= self.ceiling
             or self._depth
+            or context.meter is not None
             or context.out_of_memory
             or context.version not in GROWTH_CEILING
         ):
@@ -198,12 +232,13 @@ class GrowthLimit:
         if self._index != context.index:  # snapshots hold no charges, so they must not outlive their entry
             self._index = context.index
             self.charges.clear()
+            self._idle_budget = None  # this entry may have another cluster version
         return self.charges
 
     # ------------------------------------------------------------ counting
     def measure(self, context: Context, argv: Argv) -> Reply:
         """Execute a command, and count the bytes that it adds."""
-        growth = self._tracked.get(argv[0]) or self._tracked.get(argv[0].upper())
+        growth = None if argv[0] in self.untracked else self._tracked.get(argv[0].upper())
         if growth is _SCRIPT:
             return self.measure_script(context, self._run, argv)
         # The other commands of a transaction may run on the fast path, which counts nothing.
@@ -217,13 +252,22 @@ class GrowthLimit:
     @versioned
     def _count_in_request(self, context: Context, argv: Argv, growth: Growth | None) -> Reply:
         """Like :meth:`_count`, and charge the budget of the script or transaction too. Raises LimitError."""
-        if (memory := context.memory) is None or argv[0] in self._reads or (command := _as_write(argv)) is None:
+        if (memory := context.memory) is None or argv[0] in self._reads:
             return self._count(context, argv, growth)
-        size, database, added_before = _argument_bytes(argv), context.db, context.added_bytes
+        if (command := self._short_writes.get((argv[0], len(argv)))) is None:
+            if (command := _as_write(argv)) is None:
+                return self._count(context, argv, growth)
+            if argv[0] in self._taking_space and len(argv) <= _SHORT_ARGS_MAX:
+                self._short_writes[argv[0], len(argv)] = command
+        size, database = _argument_bytes(argv), context.keyspace.databases[context.db_index]
         indexes = database.collections is not None and (memory.tiers or has_search_indexes(database))
         if growth is None and size <= memory.room and not indexes:
             memory.room -= size
-            return self._count(context, argv, growth)
+            reply = self._run(context, argv)
+            if self._taking_space.get(argv[0], True) and not isinstance(reply, CommandError):
+                self._charge_arguments(context, command, argv)
+            return reply
+        added_before = context.added_bytes
         memory.require(size)
         keys = [] if growth is Growth.RENAME else _written_keys(context, argv)
         for key_ref in keys:
@@ -266,23 +310,29 @@ class GrowthLimit:
         """Call ``script``, and count the bytes that its commands add."""
         runner, meter, memory = context.runner, context.meter, context.memory
         context.runner, context.meter = runner or self._runner, self
-        if memory is None:
-            context.memory = new_budget(context)
         if self._index != context.index:
             self._charges_of(context)  # the commands that run in C use them without this check
-        self._depth += 1
+        budget = None
+        if memory is None:
+            budget, limits = self._idle_budget, context.keyspace.job_limits
+            if budget is None or limits is not self._idle_limits or self.ceiling is None or context.is_undo:
+                budget, self._idle_limits = new_budget(context), limits
+            else:
+                budget.renew(self.ceiling - self.grown)
+            context.memory, self._idle_budget = budget, None
         try:
             return script(context, argv)
         finally:
-            self._depth -= 1
             context.runner, context.meter, context.memory = runner, meter, memory
+            if type(budget) is RequestMemory and not budget.written:
+                self._idle_budget = budget
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
         """Count a script's command by its arguments. scripting/native/calls.c does the same."""
         if takes_space(command):
             size = _argument_bytes(argv)
             if command.keys == (1, 1, 1):
-                self._charge(context, (context.db, argv[1]), size)
+                self._charge(context, (context.keyspace.databases[context.db_index], argv[1]), size)
             else:
                 self.grown += size
                 for key_ref in (

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
-from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.request_memory import new_budget
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
 from raftkv.machine.watches import Watches
-from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.protocol.sizes import exceeds
+from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
@@ -75,15 +76,14 @@ def run_transaction(
             runner.guard.check_transaction(context, commands, (watched.key for watched in group.watches))
         except CommandError as error:
             return error
-    if is_limited := runner.growth.ceiling is not None:
-        runner.growth.admit(context, commands)
+    growth = runner.growth
+    if growth.ceiling is not None and growth.grown > growth.ceiling:
+        growth.admit(context, commands)
     if (refusal := admit_transaction(host, context, commands, group.watches, all_or_nothing)) is not None:
         return refusal
-    replies = run_admitted(
-        host, context, commands, group.data, all_or_nothing=all_or_nothing, reply_bytes_max=reply_bytes_max
-    )
-    if is_limited:
-        runner.growth.settle(context, commands)
+    replies = run_admitted(host, context, commands, group.data, all_or_nothing, reply_bytes_max)
+    if growth.ceiling is not None and growth.grown > growth.ceiling:
+        growth.settle(context, commands)
     if runner.serve_blocked is not None:
         runner.serve_blocked(context)
     return replies
@@ -107,7 +107,6 @@ def run_admitted(
     context: Context,
     commands: Sequence[Argv],
     raw: Buffer,
-    *,
     all_or_nothing: bool,
     reply_bytes_max: int = 0,
 ) -> list[Reply] | CommandError:
@@ -117,28 +116,37 @@ def run_admitted(
     runner, gate = host.runner, host.keyspace.write_gate
     needs_savepoint = may_be_refused(context, commands, reply_bytes_max) and not context.is_decided
     savepoint = atomicity.begin(context) if needs_savepoint else None
-    runner.growth.begin_transaction(context)
-    context.in_transaction = True
-    try:
-        if gate is None or not (all_or_nothing and commands):
-            replies, refusal = _run_commands(runner, context, raw, commands)
-        else:
-            with gate.postponing(context) as react:  # the caller's writes come before those of hooks
-                replies, refusal = _run_commands(runner, context, raw, commands)
-            refusal = refusal or runner.run_postponed(context, commands[-1], react)
-    finally:
-        context.in_transaction = False
-        runner.growth.end_transaction(context)
+    replies: list[Reply] = []
+    refusal: CommandError | None = None
+    if gate is None and commands and commands[0][0] in SCALAR_COMMANDS and commands[-1][0] in SCALAR_COMMANDS:
+        replies = runner.run_scalars(context, raw, commands)
+    if len(replies) < len(commands):
+        runner.growth.begin_transaction(context)
+        context.in_transaction = True
+        try:
+            if gate is None or not all_or_nothing:
+                refusal = _run_commands(runner, context, raw, commands, replies)
+            else:
+                with gate.postponing(context) as react:  # the caller's writes come before those of hooks
+                    refusal = _run_commands(runner, context, raw, commands, replies)
+                refusal = refusal or runner.run_postponed(context, commands[-1], react)
+        finally:
+            context.in_transaction = False
+            runner.growth.end_transaction(context)
+    elif host.keyspace.savepoint is not None and host.keyspace.job_limits is not None:
+        refusal = None if (memory := new_budget(context)) is None else memory.hold_replies(replies)
     if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
         refusal = reply_too_large(reply_bytes_max)
-    return discarded(refusal) if savepoint and atomicity.end(savepoint, is_refused=refusal is not None) else replies
+    if refusal is None and savepoint is not None:
+        savepoint.commit()
+    return discarded(refusal) if refusal and atomicity.end(savepoint, is_refused=True) else replies
 
 
 def may_be_refused(context: Context, commands: Sequence[Argv], reply_bytes_max: int) -> bool:
     """Return False if nothing can refuse an admitted transaction, which then needs no savepoint."""
     if context.keyspace.write_gate is not None:
         return True
-    if not reply_bytes_max and not held_bytes_max(context):
+    if not reply_bytes_max and ((limits := context.keyspace.job_limits) is None or not limits.command_bytes_max):
         return not PLAIN_COMMANDS.issuperset(map(_NAME, commands))
     return not all(argv[0] in PLAIN_COMMANDS and not _returns_value(argv) for argv in commands)
 
@@ -154,13 +162,14 @@ def discarded(error: CommandError | None) -> CommandError:
 
 
 def _run_commands(
-    runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv]
-) -> tuple[list[Reply], CommandError | None]:
-    """Return the replies, and the refusal at which the commands have stopped because they can be rolled back."""
+    runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv], replies: list[Reply]
+) -> CommandError | None:
+    """Run the commands that have no reply yet. Return the refusal at which they stop because they can be rolled back."""
     memory = None if context.keyspace.savepoint is None else context.memory
+    if replies and memory is not None and (refusal := memory.hold_replies(replies)) is not None:
+        return refusal
     stepper, count, pool = runner.stepper, len(commands), None
-    replies: list[Reply] = []
-    end = 0  # of the commands that were last offered to the fast path
+    end = count if replies else 0  # of the commands that were last offered to the fast path
     while (at := len(replies)) < count:
         argv = commands[at]
         if at >= end and argv[0] in SCALAR_COMMANDS and (not at or len(raw) <= _ENCODED_AGAIN_BYTES_MAX):
@@ -168,9 +177,10 @@ def _run_commands(
             while end < count and commands[end][0] in SCALAR_COMMANDS:
                 end += 1
             scalars = commands[at:end]
-            replies += runner.run_scalars(context, encode_commands(scalars) if at else raw, scalars)
-            if memory is not None and (refusal := memory.hold_replies(replies[at:])) is not None:
-                return replies, refusal
+            found = runner.run_scalars(context, _encoded(scalars) if at else raw, scalars)
+            replies += found
+            if memory is not None and (refusal := memory.hold_replies(found)) is not None:
+                return refusal
             continue
         if stepper is not None:
             stepper.enter(at)
@@ -181,17 +191,23 @@ def _run_commands(
                 context.publish(name, argv[1], argv[2])
             replies.append(context.index)  # the client's node replaces it by the number of subscribers
         else:
-            if isinstance(reply := runner.call(context, argv), (list, dict)):
-                reply = (pool := pool or StringPool()).share(reply)
-            replies.append(reply)
-            if context.keyspace.savepoint is not None:
-                if isinstance(reply, CommandError) and is_refusal(reply):
-                    return replies, reply
-                if memory is not None and (refusal := memory.hold_replies((reply,))) is not None:
-                    return replies, refusal
+            if type(reply := runner.call(context, argv)) in SMALL:
+                replies.append(reply)
+            else:
+                replies.append(reply if type(reply) is bytes else (pool := pool or StringPool()).share(reply))
+                if context.keyspace.savepoint is not None:
+                    if isinstance(reply, CommandError) and is_refusal(reply):
+                        return reply
+                    if memory is not None and (refusal := memory.hold_replies((reply,))) is not None:
+                        return refusal
             if runner.after_command is not None:
                 runner.after_command()
-    return replies, None
+    return None
+
+
+def _encoded(commands: Sequence[Argv]) -> bytes:
+    """A command has the RESP form of a list of strings, and the encoder of replies is in C."""
+    return b"".join(map(encode, commands, repeat(2)))
 
 
 def is_refusal(error: CommandError) -> bool:

@@ -33,11 +33,7 @@ class _LoadingContext(Context):
     expires during the replay.
     """
 
-    __slots__ = ("wall_ms",)
-
-    def __init__(self, keyspace: Keyspace, now_ms: int) -> None:
-        super().__init__(keyspace)
-        self.wall_ms = now_ms
+    wall_ms: int = 0
 
     @property
     def now_ms(self) -> int:
@@ -53,7 +49,7 @@ class AofLoader:
         self.keyspace = Keyspace()
         self.keyspace.grow(database_count)
         self.keyspace.now_ms = _BEFORE_ALL_EXPIRIES
-        self._context = _LoadingContext(self.keyspace, now_ms)
+        self._context = _LoadingContext(self.keyspace, wall_ms=now_ms)
         self._runner = Runner()
         self._tier = TemporaryTier()
         self._untrimmed = 0

@@ -33,7 +33,7 @@ def charged_length(value: Any) -> int:
     """
     if value is None:
         return 0
-    value_type = known_type_of(value)
+    value_type = BY_CLASS.get(type(value)) or known_type_of(value)
     return len(value) if value_type is None or value_type.length_costs_steps else 0
 
 

@@ -64,6 +64,8 @@ _OWN_FIELDS: Final = 1 << 31
 """The flag in a row's end offset that marks an entry with its own field names."""
 _ROW_OF_ONE: Final = _ROW.pack(ID_MIN, 1)
 _KEY: Final = itemgetter(0)
+_END: Final = Struct(f">{_COUNTS.size}s{_HEAD.size}sQQQ")
+"""The end of a stream: its counters, the header and sizes of its last block, and its number of blocks."""
 _BLOCKS: Final = Struct("<I")
 _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
@@ -468,6 +470,12 @@ class Stream:
             if sizes:
                 old.cut_back(*sizes)
         self._saved, self._counts[:], self.deleted_id, self.groups = earlier, counts, deleted_id, groups
+
+    def _undo_appends(self, last: Block, end: bytes) -> None:
+        """The step of ``save_stream_end`` in ``fast/streams.c``."""
+        self._counts[:], *sizes, count = _END.unpack(end)
+        self.blocks[count - 1 :] = [last]
+        last.cut_back(*sizes)
 
     @merges(_undo)
     def _merge(self, saved: _Saved, earlier: _Saved | None, *_state: object) -> None:

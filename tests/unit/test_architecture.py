@@ -194,7 +194,9 @@ VERSION_COMPARISON: Final = re.compile(
 )
 FILES_THAT_BRANCH_MAX: Final = 29
 """How many other files may branch on the cluster version (:func:`branching`). Only ever lower it."""
-CAPABILITIES: Final = frozenset(name for name, value in vars(versions).items() if isinstance(value, range))
+CAPABILITIES: Final = frozenset(
+    name for name, value in vars(versions).items() if isinstance(value, versions.Capability)
+)
 VERSION_OPERAND: Final = re.compile(
     r"(?:.*\.)?(?:_?version|cluster_version|supported_version|LATEST)|.*cluster_version\b.*\)"
 )

@@ -86,11 +86,13 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     count = 1 if argv[2] == b"1" and len(argv) > 3 else number_of_keys(argv)
     library = ctx.keyspace.library
     runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
-    script = runtime.scripts[argv[1]] if len(argv[1]) <= UNCHECKED_CODE_BYTES_MAX else runtime.script(ctx, argv[1])
+    script = runtime.scripts.get(argv[1])
+    if script is None or len(argv[1]) > UNCHECKED_CODE_BYTES_MAX:
+        script = runtime.script(ctx, argv[1])
     if script.program.digest not in library.scripts:
         library.cache_transient(script.program.digest, argv[1], table_bytes_max(ctx.keyspace.job_limits))
     reads = script.flags is not None and b"no-writes" in script.flags
-    return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
+    return runtime.run(ctx, script.program, argv, count, script.flags, reads)
 
 
 @_script_command(
@@ -128,15 +130,15 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
 @versioned
 def evalsha(ctx: Context, argv: Argv, *, read_only: bool = False) -> Reply:
     name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
-    count = number_of_keys(argv) if name else 0
+    count = 1 if argv[2] == b"1" and len(argv) > 3 else number_of_keys(argv) if name else 0
     library = ctx.keyspace.library
     text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
     if text is None:
         raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
     runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
-    script = runtime.scripts[text]
+    script = runtime.scripts.get(text) or runtime.scripts[text]  # indexing a subclass of dict is slower
     reads = read_only if script.flags is None else _is_read_only(script, read_only=read_only)
-    return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
+    return runtime.run(ctx, script.program, argv, count, script.flags, reads)
 
 
 @_script_command(

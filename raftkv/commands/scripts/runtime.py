@@ -22,11 +22,14 @@ from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.unlocked_reads import UnlockedReads
 from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
+from raftkv.fast import database_parts
 from raftkv.protocol.replies import OK, Reply
+from raftkv.protocol.sizes import SMALL
 from raftkv.rules import versioned
 from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
 from raftkv.scripting.engine import ScriptStoppedError
 from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, FastCosts, OpenedDatabase
+from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
@@ -39,6 +42,8 @@ COMPILER_FACTOR: Final = 16
 UNCHECKED_CODE_BYTES_MAX: Final = 64 * 1024
 _DECLARED_ARGS_MAX: Final = 32
 _SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
+_COMMON_REPLIES: Final = SMALL | {bytes, list}
+"""Testing for these costs less than an ``isinstance`` that fails."""
 _LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 """The Python log levels for the four ``redis.log`` levels."""
 _log = logging.getLogger(__name__)
@@ -124,7 +129,7 @@ class ScriptRuntime:
         return self.scripts[text]
 
     def run(
-        self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
+        self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, reads: bool
     ) -> Reply:
         """Run a program and return its reply. ``argv`` is ``COMMAND name numkeys [key ...] [arg ...]`` with ``count``
         keys. ``flags`` are the program's declared flags, such as ``allow-oom``, and ``reads`` makes it read-only.
@@ -134,7 +139,9 @@ class ScriptRuntime:
             if not reads and b"allow-oom" not in flags:
                 raise OutOfMemoryError
             ctx.out_of_memory = False
-        self._ctx, self._read_only, self._time_us, self._refusals = ctx, reads, 0, None
+        self._ctx, self._read_only = ctx, reads
+        self._time_us = 0
+        self._refusals = None
         ctx.in_script = True
         reply: Reply = None
         if (outer := ctx.memory) is None and ctx.keyspace.job_limits is not None:
@@ -146,18 +153,20 @@ class ScriptRuntime:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
                 self._slot.begin(argv[3 : 3 + count], via_proxy=ctx.via_proxy, may_refuse=not ctx.in_transaction)
                 ctx.via_proxy = False  # the hooks that it sets off behave alike on every port
-            savepoint = None if reads else atomicity.begin(ctx)
+            # A refusal rolls the whole transaction back, so its scripts need no savepoints of their own.
+            is_covered = ctx.in_transaction and ctx.keyspace.savepoint is not None and not (is_sharded or self._is_hook)
+            savepoint = None if reads or is_covered else atomicity.begin(ctx)
             try:
                 reply = self.engine.run(program, argv[3:], count)
             except CommandError as error:
                 reply = error.with_traceback(None)
-            if self._refusals is None and not isinstance(reply, CommandError):
+            if self._refusals is None and (type(reply) in _COMMON_REPLIES or not isinstance(reply, CommandError)):
                 if savepoint is not None:
                     savepoint.commit()
                 if not is_sharded:
                     return reply
             else:
-                reply = self._end_after_error(reply, savepoint, reads=reads)
+                reply = self._end_after_error(reply, savepoint, reads=reads, is_covered=is_covered)
             if is_sharded and (slot := self._slot.refused) is not None:
                 ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
@@ -170,10 +179,10 @@ class ScriptRuntime:
             if self._error_counts:
                 self._report_errors(reply)
 
-    def _end_after_error(self, reply: Reply, savepoint: Savepoint | None, *, reads: bool) -> Reply:
+    def _end_after_error(self, reply: Reply, savepoint: Savepoint | None, *, reads: bool, is_covered: bool) -> Reply:
         """End a script that has failed or has met a refusal. If a refusal counts, the reply is a RefusedError."""
         refusal = (self._refusals or Refusals()).verdict(reply, reads=reads)
-        if not atomicity.end(savepoint, is_refused=refusal is not None) and not reads:
+        if not atomicity.end(savepoint, is_refused=refusal is not None) and not (reads or (is_covered and refusal)):
             return CommandError(reply.message, code=reply.code) if isinstance(reply, RefusedError) else reply
         if isinstance(refusal, ScriptStoppedError):
             return refusal.without_writes(self._ctx.version)
@@ -195,23 +204,27 @@ class ScriptRuntime:
         count them all. The writes that an observer must see fall back one by one, through the key filter.
         """
         ctx = self._ctx
-        db, permit = ctx.keyspace.databases[ctx.db_index], None
+        keyspace, meter, permit = ctx.keyspace, ctx.meter, None
+        db = keyspace.databases[ctx.db_index]
         if ctx.out_of_memory or type(db) is not Database or (ctx.runner is not None and ctx.runner.refusal is not None):
             return None
         if ctx.caller is not None and (permit := ctx.caller.permit) is None:
             return None
-        if ctx.meter is not None and ctx.keyspace.loads.total_bytes:  # the tier must learn of each write
+        if meter is not None and keyspace.loads.total_bytes:  # the tier must learn of each write
             return None
         if ctx.monitor is not None and ctx.monitor.clients:
             return None
         if db.collections is not None and has_search_indexes(db) and not self._read_only:
             return None
-        if (limits := ctx.keyspace.job_limits) is not None and limits.command_bytes_max and not ctx.keyspace.local:
+        if (limits := keyspace.job_limits) is not None and limits.command_bytes_max and not keyspace.local:
             return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
-        states = None if ctx.keyspace.slot_states is None else self._slot.states
-        parts = db._fast_path_args([], states, writes=db.size > 0 and not self._read_only)
-        return db, parts, permit, ctx.meter, ctx.meter and ctx.memory
+        states = None if keyspace.slot_states is None else self._slot.states
+        writes = db.size > 0 and not self._read_only
+        parts = database_parts(db, [], states, writes, FAST_REPLY_BYTES_MAX)
+        if parts is None:
+            parts = db._fast_path_args([], states, writes=writes)
+        return db, parts, permit, meter, None if meter is None else ctx.memory
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError, or returns it."""
@@ -313,7 +326,8 @@ class ScriptRuntime:
 
     def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None) -> Reply:
         ctx = self._ctx
-        size_before = size_of(ctx.db, argv[1]) if cost and len(argv) > 1 else 0
+        db = ctx.keyspace.databases[ctx.db_index]
+        size_before = size_of(db, argv[1]) if cost and len(argv) > 1 else 0
         budgets: list[WorkBudget] = []
         outer, ctx.work, ctx.examined = ctx.work, budgets, 0  # a hook runs inside another script's command
         try:
@@ -322,7 +336,8 @@ class ScriptRuntime:
             reply = error.with_traceback(None)
         finally:
             ctx.work = outer
-        steps = cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined, ctx.version)) if cost else 0
+        db = ctx.keyspace.databases[ctx.db_index]  # another one after SWAPDB
+        steps = cost(ExecutedCommand(db, argv, reply, size_before, ctx.examined, ctx.version)) if cost else 0
         self.engine.charge(steps + counted_steps(ctx, cost, budgets) if budgets else steps)
         return reply
 

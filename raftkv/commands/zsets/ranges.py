@@ -245,11 +245,12 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     if zset is None:
         return 0
     start, stop = span_of(zset, bounds)
-    ctx.hold_memory((removed := max(stop - start, 0)) * PAIR_BYTES)
+    if (removed := stop - start) <= 0:
+        return 0
+    ctx.hold_memory(removed * PAIR_BYTES)
     for left in range(removed, 0, -UNCHECKED_ELEMENTS_MAX):  # in parts, so that freeing memory needs little
         zset.pop_span(start, start + min(left, UNCHECKED_ELEMENTS_MAX))
-    if removed:
-        ctx.db.touch_or_drop(key, zset)
+    ctx.db.touch_or_drop(key, zset)
     return removed
 
 

@@ -1,4 +1,5 @@
 #include "calls.h"
+#include "../../fast/attributes.h"
 #include "../../fast/permits.h"
 #include "../../fast/run.h"
 #include "../../fast/streams.h"
@@ -6,6 +7,8 @@
 enum { COMMAND_STEPS = 370, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
 enum { ARGUMENT_OVERHEAD_BYTES = 48 }; /* as in raftkv/machine/growth.py */
 enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_MEMORY, OPENED_ITEMS }; /* as in program.py */
+
+static Attribute room_attribute = {.name = "room"}, grown_attribute = {.name = "grown"}, charges_attribute = {.name = "charges"};
 
 /* ---------------------------------------------------------------- the database */
 /* Return the items of Database._fast_path_args in what `open` returned, or NULL if it returned no database. */
@@ -20,7 +23,7 @@ static PyObject *const *parts_of(PyObject *opened)
 /* Return false on an exception. */
 static int read_room(Calls *calls, PyObject *memory)
 {
-    PyObject *room = memory == Py_None ? NULL : PyObject_GetAttr(memory, name_room);
+    PyObject *room = memory == Py_None ? NULL : get_attribute(memory, &room_attribute);
     calls->room = room ? PyNumber_AsSsize_t(room, NULL) : PY_SSIZE_T_MAX;
     Py_XDECREF(room);
     return !PyErr_Occurred();
@@ -30,7 +33,7 @@ static int write_room(const Calls *calls, PyObject *memory)
 {
     PyObject *room = memory == Py_None ? NULL : PyLong_FromSsize_t(calls->room);
     if (room)
-        (void)PyObject_SetAttr(memory, name_room, room);
+        (void)set_attribute(memory, &room_attribute, room);
     Py_XDECREF(room);
     return !PyErr_Occurred();
 }
@@ -61,8 +64,8 @@ static PyObject *sum_of(PyObject *total, Py_ssize_t more)
 
 static int add_to_meter(PyObject *meter, Py_ssize_t bytes)
 {
-    PyObject *before = PyObject_GetAttr(meter, name_grown), *after = sum_of(before, bytes);
-    int added = after && !PyObject_SetAttr(meter, name_grown, after);
+    PyObject *before = get_attribute(meter, &grown_attribute), *after = sum_of(before, bytes);
+    int added = after && !set_attribute(meter, &grown_attribute, after);
     Py_XDECREF(before);
     Py_XDECREF(after);
     return added;
@@ -203,7 +206,7 @@ static int charge(Calls *calls, const Request *request)
     calls->grown += growth;
     if (key_step(request->command))
         return 1;
-    charges = PyObject_GetAttr(meter, name_charges);
+    charges = get_attribute(meter, &charges_attribute);
     key = charges ? bytes_of(&request->argv[1]) : NULL;
     owned_key = key ? PyTuple_Pack(2, PyTuple_GET_ITEM(calls->opened, OPENED_DATABASE), key) : NULL;
     total = owned_key ? sum_of(PyDict_GetItemWithError(charges, owned_key), growth) : NULL;

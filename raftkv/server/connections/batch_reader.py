@@ -36,6 +36,7 @@ from raftkv.tls.transport import TlsTransport
 SOCKETS_MAX: Final = 256
 """Maximum sockets read per event loop iteration. The rest are read in the next one."""
 RESUME_S: Final = 0.002
+_ROUND_BYTES: Final = float(SOCKETS_MAX * BATCH_BYTES)
 
 
 class BatchReader:
@@ -95,8 +96,8 @@ class BatchReader:
 
     # ------------------------------------------------------------ backpressure
     def _reads_allowed(self) -> int:
-        count = (self._memory.window - self._pending_bytes()) / BATCH_BYTES
-        return SOCKETS_MAX if count >= SOCKETS_MAX else max(int(count), 0)
+        room = self._memory.window - self._pending_bytes()
+        return SOCKETS_MAX if room >= _ROUND_BYTES else int(room / BATCH_BYTES) if room > 0.0 else 0
 
     def _defer_large(self, events: list[tuple[int, int]]) -> list[tuple[int, int]]:
         """Defer the sockets with much input, and return the events of the others."""

@@ -55,7 +55,7 @@ class PipelinedGroup(PendingPipeline):
                 reply = value[proto - 2] if type(value) is tuple else encode(value, proto)
             # Record first, because the reply starts the connection's next command, which may read the statistics.
             names = _TRANSACTION if self._name is None else (self._name,)
-            if slot_of_result(value) is not None:
+            if type(value) is not list and slot_of_result(value) is not None:
                 queue.on_refusal(value)
             elif (
                 self._resolved or may_hold_errors(reply) or not account.record_unseen(names, self.count, self._started)
@@ -71,7 +71,7 @@ class PipelinedGroup(PendingPipeline):
         encoded = encode_short(value, proto, room)
         if encoded is None and exceeds((value,), room):
             return self._queue.output.check_replies(EncodedReplies(b"", payload_bytes(value)))
-        return b"+OK\r\n%b%b" % (b"+QUEUED\r\n" * self.count, encoded or encode(value, proto))
+        return b"+OK\r\n" + b"+QUEUED\r\n" * self.count + (encoded or encode(value, proto))
 
     @contain("listener")
     def _record(self, value: Reply) -> None:

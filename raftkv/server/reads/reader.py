@@ -315,11 +315,11 @@ class Reader:
             return 0
         if is_hot and len(replies) < len(batch.rows):
             missed += self._add_general_rows(context, batch, replies)
-        if replies:
+        if done := len(replies):
             batch.complete(replies)
         self._account.misses += missed
-        self._account.hits += sum(batch.sizes[: len(replies)]) - missed
-        return len(replies)
+        self._account.hits += (batch.count if done == len(batch.rows) else sum(batch.sizes[:done])) - missed
+        return done
 
     def _add_general_rows(self, context: Context, batch: SharedBatch, replies: RowResults) -> int:
         """Continue :meth:`_run_shared` where the fast path has stopped. Return the number of further nil replies."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.fast import ColdValue, delete_keys, find_cold, run, run_each, run_sessions
+from raftkv.fast import ColdValue, database_parts, delete_keys, find_cold, run, run_each, run_sessions
 from raftkv.store.database.tables import NO_KEYS
 from raftkv.store.database.writes import WritableDatabase
 from raftkv.store.slots import SLOTS
@@ -38,8 +38,9 @@ class Database(WritableDatabase):
         nil replies, encoded replies).
         """
         changed_keys: list[bytes] = []
+        parts = database_parts(self, changed_keys, None, writes, FAST_REPLY_BYTES_MAX)
         at, done, grown, misses, replies = run(
-            data, at, max_commands, proto, *self._fast_path_args(changed_keys, writes=writes)
+            data, at, max_commands, proto, *(parts or self._fast_path_args(changed_keys, writes=writes))
         )
         if grown or changed_keys:
             self._after_fast_path(grown, changed_keys)
@@ -51,7 +52,8 @@ class Database(WritableDatabase):
         Return the replies by row, as :func:`raftkv.fast.run_each` does, and the number of nil replies.
         """
         changed_keys: list[bytes] = []
-        replies, grown, misses = run_each(rows, proto, *self._fast_path_args(changed_keys, writes=writes))
+        parts = database_parts(self, changed_keys, None, writes, FAST_REPLY_BYTES_MAX)
+        replies, grown, misses = run_each(rows, proto, *(parts or self._fast_path_args(changed_keys, writes=writes)))
         if grown or changed_keys:
             self._after_fast_path(grown, changed_keys)
         return replies, misses

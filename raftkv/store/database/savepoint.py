@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeAlias
 
 from raftkv.fast import SavepointBase
 from raftkv.fast.plain_savepoint import SavedKeys
-from raftkv.store.value_types.registry import value_type_of
+from raftkv.store.value_types.registry import BY_CLASS, value_type_of
 from raftkv.util.undo import UndoLog, merge, undo
 
 
@@ -63,10 +63,11 @@ class Savepoint(SavepointBase):
         """Call this before a container is edited."""
         if self.unsaved.pop(id(value), None) is None:
             return
+        kind = BY_CLASS.get(type(value)) or value_type_of(value)
         if self.outer is not None:  # the steps stay together, for _merge_values
             steps: UndoLog = []
-            self.log.append((_undo_value, steps, value, value_type_of(value).save(value, steps)))
-        elif value_type_of(value).save(value, self.log):
+            self.log.append((_undo_value, steps, value, kind.save(value, steps)))
+        elif kind.save(value, self.log):
             self.logging.append(value)
 
     def before_flush(self) -> None:

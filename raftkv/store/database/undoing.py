@@ -67,10 +67,14 @@ class UndoableTables(TieredTables):
         """Return the container ``value``, which is stored at ``key``, as a command may edit it."""
         if (savepoint := self._keyspace.savepoint) is None:
             return self._own_value(key, value)
-        self._save_key(savepoint, key)
+        if self._keyspace.loads.total_bytes:
+            self._save_key(savepoint, key)
+        else:  # this case only saves a call
+            savepoint.save_key(self, self._buckets, key)
         if self._base is not None:
             value = self._own_value(key, value)
-        savepoint.save_value(value)
+        if savepoint.unsaved:
+            savepoint.save_value(value)
         return value
 
     # ---------------------------------------------------------------- restoring

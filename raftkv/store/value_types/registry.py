@@ -84,7 +84,8 @@ def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, 
 
 def value_type_of(value: Any) -> ValueType[Any]:
     """Return the type of a stored value or stub. Raises KeyError if it has none, which means that a bug corrupted it."""
-    return known_type_of(value) or BY_CLASS[type(value).__mro__[1]]
+    kind = type(value)
+    return BY_CLASS.get(kind) or (BY_NUMBER[value.kind] if kind is ColdValue else BY_CLASS[kind.__base__])
 
 
 def known_type_of(value: Any) -> ValueType[Any] | None:

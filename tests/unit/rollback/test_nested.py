@@ -90,6 +90,20 @@ def test_nested_savepoints_keep_no_more_than_one(kind, length, is_new):
     assert nested < flat + ROUNDS * ROUND_BYTES_MAX
 
 
+@pytest.mark.parametrize("edits", ["XADD k * f v", "XADD k MAXLEN ~ 5 * f v", "XADD k * f v;XTRIM k MAXLEN 90"])
+@pytest.mark.parametrize("count", [1, 5, 250])
+def test_entries_that_c_appends_to_an_unsaved_stream_are_undone(edits, count):
+    (store := Store()).run(each("XADD k * f v", 198))
+    state, outer = state_of(store), Savepoint(store.keyspace)
+    store.run(each(edits, count))
+    inner = Savepoint(store.keyspace)
+    store.run(edits)
+    inner.commit()
+    assert len(outer.log) < 20
+    outer.roll_back()
+    assert state_of(store) == state
+
+
 def container_calls(rng):
     """Yield edits that take containers across the length at which they log changes instead of being copied."""
     templates = (

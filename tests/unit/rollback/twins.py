@@ -251,8 +251,10 @@ def in_transaction(node, calls):
 
 
 def in_nested_scripts(node, calls):
-    """The savepoint of the first script is merged into that of the transaction, and the second is rolled back first."""
-    return node.send(TXN, [*calls[:-3], script(calls[-3:-1]), script([*calls[-1:], LIMIT])])
+    """A savepoint in the first script is merged into that of the transaction, and one in the second is rolled back."""
+    scripts = script([BEGIN, *calls[-3:-1], COMMIT]), script([BEGIN, *calls[-1:], ROLL_BACK, *calls[-1:], LIMIT])
+    with savepoint_commands():
+        return node.send(TXN, [*calls[:-3], *scripts])
 
 
 def by_reply_size(node, calls):

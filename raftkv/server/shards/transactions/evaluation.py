@@ -53,8 +53,8 @@ _COMMAND_BYTES: Final = 100
 class _CountingContext(Context):
     """Counts the uses of the random generator, whose draws a shard would not repeat."""
 
-    draws = 0
-    make_seed: Callable[[], int]
+    draws: int = 0
+    make_seed: Callable[[], int] = int
 
     @property
     def rng(self) -> Random:
