@@ -153,8 +153,13 @@ class Accounting:
         if self.monitors.clients or sampler.skip < sampled or seconds * 1e6 >= self._slowlog.threshold_us >= 0:
             return False
         sampler.skip -= sampled
+        last = names[-1]
         for name in names:
-            (self._stats.get(name) or self._stat(name, [name])).observe_many(1, seconds if name is names[-1] else 0.0)
+            stat = self._stats.get(name) or self._stat(name, [name])
+            if name is last:
+                stat.observe_many(1, seconds)
+            else:
+                stat.latency.counts[0] += 1
         return True
 
     def record_unseen_batch(self, batch: PendingRequest, scanned: list[ScannedGroup], started: float) -> bool:

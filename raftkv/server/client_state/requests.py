@@ -218,9 +218,13 @@ def unreadable_response() -> UnknownOutcomeError:
     return UnknownOutcomeError("the leader's response cannot be read; the command may have been applied")
 
 
+_MINUS = ord("-")
+"""``in`` first tries to read bytes as an integer, and that exception costs more than the search."""
+
+
 def may_hold_errors(replies: bytes) -> bool:
     """Return False if no reply is an error. This is much cheaper than :meth:`PendingRequest.find_errors`."""
-    return b"-" in replies and (replies.startswith(b"-") or b"\n-" in replies)
+    return _MINUS in replies and (replies.startswith(b"-") or b"\n-" in replies)
 
 
 def error_of(reply: Reply) -> RaftKVError | None:

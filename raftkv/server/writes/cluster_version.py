@@ -117,15 +117,17 @@ class ClusterVersion:
         """
         return self.current > self._reached
 
-    def stamp(self) -> int:
+    def stamp(self, least: int = V1) -> int:
         """Return the cluster version for a log entry that is about to be proposed, and remember that version.
 
         This is :attr:`current` if it is safe to raise the version now (:attr:`is_settled`). Otherwise it is the version
-        that the cluster has already reached.
+        that the cluster has already reached. The result is at least ``least``.
         """
+        if self._machine.cluster_version == LATEST:
+            return LATEST
         version = self.current if self.is_settled else self._reached
         self._stamped = (self._term, version)
-        return version
+        return max(least, version)
 
     @property
     def _term(self) -> int:
@@ -143,8 +145,7 @@ class ClusterVersion:
           entry, the remedy is to roll back to the previous release. A single entry of a new version would prevent that
           rollback.
         """
-        core = self._raft.replica.core
-        if self._machine.cluster_version == LATEST or not core.is_leader:
+        if self._machine.cluster_version == LATEST or not (core := self._raft.replica.core).is_leader:
             return True
         if core.apply_paused and self.would_rise:
             return False
@@ -177,7 +178,7 @@ class ClusterVersion:
 
     def allowed(self, requests: list[PendingRequest]) -> list[PendingRequest]:
         """Reject the commands that need a version above :attr:`current`, and return the requests that remain."""
-        if (version := self.current) == LATEST:
+        if self._machine.cluster_version == LATEST or (version := self.current) == LATEST:
             return requests
         return [kept for request in requests for kept in screen(request, version, self.refusal)]
 

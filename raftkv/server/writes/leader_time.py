@@ -60,24 +60,26 @@ class LeaderTime:
     def wall_ms(self) -> int:
         """Return the current time, which never decreases. Only the leader may call this."""
         began = self.monotonic()
-        own_ms: float = self._clock.wall_ms()
+        own_ms = float(self._clock.wall_ms())  # comparing a float with a large integer is slow
         error_ms = self._advance(began)
         self._led_at = self._since
         if own_ms - self._earliest_ms > JUMP_MS:
             own_ms = self._credible_ms(own_ms)
             if own_ms - self._latest_ms >= JUMP_MS:
                 self._latest_ms = math.inf
-        bounds = _limit(own_ms, own_ms + error_ms, self._earliest_ms, self._latest_ms)
-        self._earliest_ms, self._latest_ms = _limit(*bounds, self._newest_stamp_ms(), math.inf)
-        return int(self._earliest_ms)
+        earliest_ms, latest_ms = _limit(own_ms, own_ms + error_ms, self._earliest_ms, self._latest_ms)
+        if (now_ms := int(earliest_ms)) < (stamp_ms := self._newest_stamp_ms()):
+            now_ms, earliest_ms, latest_ms = stamp_ms, stamp_ms, max(latest_ms, stamp_ms)
+        self._earliest_ms, self._latest_ms = earliest_ms, latest_ms
+        return now_ms
 
     def _advance(self, began: float) -> float:
         """Move the bounds to the present. Return how far behind a clock reading can be that was taken after ``began``."""
         now = self.monotonic()
-        passed_ms, self._since = 1000 * (now - self._since), now
-        self._earliest_ms += (1 - SLEW) * passed_ms
-        self._latest_ms += (1 + SLEW) * passed_ms
-        return 1000 * (now - began) + 1  # readings are rounded down
+        passed_ms, self._since = 1000.0 * (now - self._since), now
+        self._earliest_ms += (1.0 - SLEW) * passed_ms
+        self._latest_ms += (1.0 + SLEW) * passed_ms
+        return 1000.0 * (now - began) + 1.0  # readings are rounded down
 
     def _credible_ms(self, own_ms: float) -> float:
         """Return the time that a majority of the known clocks have reached, if ``own_ms`` is far ahead of it."""

@@ -242,7 +242,7 @@ class Proposer:
         """Return the header for a log entry that is proposed now. It holds the current time and the cluster version,
         raised to ``least`` if that is higher.
         """
-        return header(self._clock.wall_ms(), LATEST if self.versions is None else max(least, self.versions.stamp()))
+        return header(self._clock.wall_ms(), LATEST if self.versions is None else self.versions.stamp(least))
 
     def _propose(self, requests: list[PendingRequest], commands: int, preface: Preface | None) -> None:
         own: list[PendingRequest] = []
@@ -275,8 +275,8 @@ class Proposer:
         self._in_flight_bytes -= len(entry)
         if error is None:
             complete_entry(owners, results)
-            for requests in filter(None, owners):
-                if requests[0].group is None:
+            for requests in owners:
+                if requests and requests[0].group is None:
                     self._account.record_requests(requests, started)
         else:
             requests = [request for group in owners for request in group]
