@@ -58,16 +58,20 @@ class RequestMemory:
 
     def __init__(self, spare: int, free: int, tiers: bool) -> None:
         self.spare, self.tiers = spare, tiers
+        self.limit, self.room = spare, 0
+        """``room`` is the unused part of a share that is held from the start. The first writes of a script only take the
+        size of their arguments from it, which scripting/native/calls.c does too.
+        """
         self.written: dict[tuple[Database, bytes], _Written] = {}
         self.renew(free)
 
     def renew(self, free: int) -> None:
         """Begin another request. :attr:`written` must be empty."""
-        self.limit = self.spare if self.tiers or free < 0 else self.spare + free  # the tier keeps the memory full
-        self.held = self.room = 0 if self.tiers else self.limit // _PREPAID_SHARE
-        """``room`` is the unused part of a share that is held from the start. The first writes of a script only take the
-        size of their arguments from it, which scripting/native/calls.c does too.
-        """
+        if self.tiers:  # the tier keeps the memory full
+            self.held = 0
+        else:
+            self.limit = limit = self.spare if free < 0 else self.spare + free
+            self.held = self.room = limit // _PREPAID_SHARE
 
     def require(self, size: int) -> None:
         """Raise LimitError unless ``size`` more bytes fit."""

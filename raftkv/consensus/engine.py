@@ -282,7 +282,7 @@ class Engine(SyncObj):
         if count > 0:
             self.applying = (core.term, core.committed)
             gate, first = self.gate, core.applied + 1
-            entries = core.log.entries(first, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX)
+            entries = core.log.entries(first, 1 if count == 1 else min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX)
             for entry in entries:
                 if core.apply_paused:
                     return

@@ -79,9 +79,9 @@ class GrowthLimit:
     __slots__ = (
         "_depth",
         "_evict",
-        "_idle_budget",
-        "_idle_limits",
         "_index",
+        "_last_budget",
+        "_last_limits",
         "_needing_memory",
         "_on_full",
         "_one_key",
@@ -124,9 +124,9 @@ class GrowthLimit:
         self._depth = 0
         """The current nesting depth of :meth:`run_atomically`."""
         self.in_transaction = False
-        self._idle_budget: RequestMemory | None = None
+        self._last_budget: RequestMemory | None = None
         """That of the last script, for the next one to reuse. Creating one would add a tenth to a short script."""
-        self._idle_limits: JobLimits | None = None
+        self._last_limits: JobLimits | None = None
         """The limits from which it was made."""
         self._index = 0
         self.charges: dict[_KeyRef, int] = {}
@@ -232,7 +232,7 @@ class GrowthLimit:
         if self._index != context.index:  # snapshots hold no charges, so they must not outlive their entry
             self._index = context.index
             self.charges.clear()
-            self._idle_budget = None  # this entry may have another cluster version
+            self._last_budget = None  # this entry may have another cluster version
         return self.charges
 
     # ------------------------------------------------------------ counting
@@ -309,23 +309,24 @@ class GrowthLimit:
     def measure_script(self, context: Context, script: Callable[[Context, Argv], _T], argv: Argv) -> _T:
         """Call ``script``, and count the bytes that its commands add."""
         runner, meter, memory = context.runner, context.meter, context.memory
-        context.runner, context.meter = runner or self._runner, self
+        context.runner, context.meter = self._runner if runner is None else runner, self
         if self._index != context.index:
             self._charges_of(context)  # the commands that run in C use them without this check
-        budget = None
         if memory is None:
-            budget, limits = self._idle_budget, context.keyspace.job_limits
-            if budget is None or limits is not self._idle_limits or self.ceiling is None or context.is_undo:
-                budget, self._idle_limits = new_budget(context), limits
-            else:
+            budget = self._last_budget
+            if budget is None or context.keyspace.job_limits is not self._last_limits or self.ceiling is None:
+                budget, self._last_limits = new_budget(context), context.keyspace.job_limits
+                self._last_budget = budget if type(budget) is RequestMemory else None
+                context.memory = budget
+            elif not context.is_undo:
                 budget.renew(self.ceiling - self.grown)
-            context.memory, self._idle_budget = budget, None
+                context.memory = budget
         try:
             return script(context, argv)
         finally:
+            if context.memory is not None and context.memory.written:
+                self._last_budget = None
             context.runner, context.meter, context.memory = runner, meter, memory
-            if type(budget) is RequestMemory and not budget.written:
-                self._idle_budget = budget
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
         """Count a script's command by its arguments. scripting/native/calls.c does the same."""

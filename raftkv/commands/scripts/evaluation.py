@@ -128,11 +128,13 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
     growth=Growth.SCRIPT,
 )
 @versioned
-def evalsha(ctx: Context, argv: Argv, *, read_only: bool = False) -> Reply:
-    name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
-    count = 1 if argv[2] == b"1" and len(argv) > 3 else number_of_keys(argv) if name else 0
+def evalsha(ctx: Context, argv: Argv, read_only: bool = False) -> Reply:
+    name = argv[1]
+    count = 1 if (argv[2] == b"1" and len(argv) > 3) or len(name) != _SHA_LENGTH else number_of_keys(argv)
     library = ctx.keyspace.library
-    text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
+    text = library.scripts.get(name)
+    if not text and len(name) == _SHA_LENGTH:
+        text = library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
     if text is None:
         raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
     runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
-from raftkv.commands.costs import DEFAULT_COST, PUBLISH_STEPS, counted_steps, no_cost, size_of
+from raftkv.commands.costs import DEFAULT_COST, PUBLISH_STEPS, counted_steps, no_cost
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
@@ -33,6 +33,7 @@ from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
+from raftkv.store.sizes import charged_length
 from raftkv.util.bounded_cache import BoundedCache
 from raftkv.work import WorkBudget
 
@@ -176,7 +177,7 @@ class ScriptRuntime:
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
             ctx.memory, self.engine.budget = outer, None
-            if self._error_counts:
+            if self._refusals is not None:
                 self._report_errors(reply)
 
     def _end_after_error(self, reply: Reply, savepoint: Savepoint | None, *, reads: bool, is_covered: bool) -> Reply:
@@ -235,7 +236,7 @@ class ScriptRuntime:
             raise
         finally:
             self._ctx.keyspace.reads_only = False
-        if isinstance(reply, CommandError):
+        if type(reply) not in _COMMON_REPLIES and isinstance(reply, CommandError):
             self._note_error(reply)
         return reply
 
@@ -292,7 +293,7 @@ class ScriptRuntime:
         if ctx.unlocked_reads is not None and _reads_unlocked(ctx.unlocked_reads, self._command(argv)):
             call = partial(self._execute, function, argv, cost, writes=False)
             return ctx.unlocked_reads.read(argv[0].upper(), call, ctx.memory)
-        if writes and has_search_indexes(ctx.db):
+        if writes and ctx.keyspace.databases[ctx.db_index].collections is not None and has_search_indexes(ctx.db):
             return self._execute_indexed(function, argv, cost)
         return self._execute(function, argv, cost, writes=writes)
 
@@ -327,7 +328,7 @@ class ScriptRuntime:
     def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None) -> Reply:
         ctx = self._ctx
         db = ctx.keyspace.databases[ctx.db_index]
-        size_before = size_of(db, argv[1]) if cost and len(argv) > 1 else 0
+        size_before = charged_length(db.stored(argv[1])) if cost and len(argv) > 1 else 0
         budgets: list[WorkBudget] = []
         outer, ctx.work, ctx.examined = ctx.work, budgets, 0  # a hook runs inside another script's command
         try:

@@ -27,7 +27,7 @@ def _script_exists(newer: Rule, ctx: Context, argv: Argv) -> Reply:
 
 
 @amends(evaluation.evalsha)
-def _evalsha(newer: Rule, ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
+def _evalsha(newer: Rule, ctx: Context, argv: Argv, read_only: bool) -> Reply:
     if not ctx.native_locks:
         return newer(ctx, argv, read_only=read_only)
     count = number_of_keys(argv) if len(argv[1]) == evaluation._SHA_LENGTH else 0
