@@ -379,7 +379,7 @@ class StateMachine:
         spare = limits.request_bytes_max if limits is not None and version in REQUEST_BUDGET else 0
         if spare != sessions.spare_bytes:
             sessions.set_spare(spare)
-        self.blocked.origin_bytes_max = spare and max(spare // ORIGIN_SHARE, 1)
+        self.blocked.origin_bytes_max = spare and (spare // ORIGIN_SHARE or 1)
         stepper = runner.stepper
         housekeeping = stepper is None or stepper.admit_housekeeping()
         has_backlog = False
@@ -554,7 +554,7 @@ class StateMachine:
             if runner.on_reply_error is not None:
                 runner.on_reply_error(InvariantError(f"a request differs from its commands in entry {self.index}"))
             return PerRequestResults([_REPLY_LOST * size for size in request.sizes] for request in requests)
-        results, author_of = PerRequestResults(), self._author_finder()
+        results, author_of = PerRequestResults(), None if runner.authors.of_request is None else self._author_finder()
         for request in requests:
             if author_of is not None:
                 runner.authors.current = author_of(request)

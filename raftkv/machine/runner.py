@@ -380,9 +380,11 @@ class Runner:
                 is_limited = (writes or self.defers_reads) and context.keyspace.job_limits is not None
                 end = row + _FAST_ROWS_MAX if is_limited else len(rows)
                 replies, missed = context.keyspace.databases[context.db_index].run_each(
-                    rows[row:end], proto, writes=writes
+                    rows[row:end] if row or is_limited else rows, proto, writes=writes
                 )
                 if replies:
+                    if not is_limited and len(replies) == end and type(replies[-1]) is bytes:
+                        return replies, missed  # all rows at the first attempt
                     results += self._defer_large(request, replies) if is_limited else replies
                     misses += missed
                     together = 1

@@ -300,6 +300,9 @@ def complete_entry(
     for at, requests in compress(enumerate(owners), owners):
         result, end = results[at], 0
         try:
+            if type(result) is PerRequestResults and len(requests) == 1 and requests[0].is_shared and not answered:
+                requests[0].complete(result[0])  # this case only saves the loop
+                continue
             for place, request in enumerate(requests):
                 start, end = end, end + request.count
                 if request in answered:

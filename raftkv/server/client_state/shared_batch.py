@@ -129,7 +129,11 @@ class SharedBatch(PendingRequest):
 
     def complete(self, results: RowResults) -> None:
         """Send the replies of the first ``len(results)`` rows."""
-        if _ONLY_BYTES.issuperset(map(type, results)) and (size := sum(map(len, results))) <= self.max_reply_bytes:
+        if len(results) == 1 and type(results[0]) is bytes:  # this case only saves calls
+            size = len(results[0])
+        else:
+            size = sum(map(len, results)) if _ONLY_BYTES.issuperset(map(type, results)) else -1
+        if 0 <= size <= self.max_reply_bytes:
             send_replies(self.socket_states, results, size, self.metrics)
             return
         socket_states: list[ClientSocket] = []

@@ -275,8 +275,8 @@ class Proposer:
         self._in_flight_bytes -= len(entry)
         if error is None:
             complete_entry(owners, results)
-            for requests in owners:
-                if requests and requests[0].group is None:
+            for requests in filter(None, owners):
+                if requests[0].group is None:
                     self._account.record_requests(requests, started)
         else:
             requests = [request for group in owners for request in group]
