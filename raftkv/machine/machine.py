@@ -95,7 +95,7 @@ from raftkv.machine.tier import Tier
 from raftkv.machine.transactions import run_transaction
 from raftkv.machine.users import USERS, Users
 from raftkv.machine.watches import ChangeListener, Watches
-from raftkv.protocol.encoder import encode
+from raftkv.protocol.encoder import encode, encode_short
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.protocol.sizes import SMALL, exceeds, payload_bytes
 from raftkv.store.cold import BATCH_BYTES
@@ -142,10 +142,16 @@ def _as_temporary(error: CommandError, room: int) -> CommandError:
     )
 
 
+_SHORT_RESULT_BYTES: Final = SMALL_RESULT_BYTES // 20
+"""A result that encodes to this size is small even if its elements are empty. Encoding it costs less than measuring."""
+
+
 def reply_bytes(group: Group, result: GroupResult) -> int:
     """Return the size of the result of a client's transaction or session request, and 0 for any other."""
-    if type(result) is not list:
-        return len(result[0] or result[1]) if group.run is not None and type(result) is tuple else 0
+    if type(result) is tuple and group.run is not None:
+        return len(result[0] or result[1])
+    if type(result) is not list or encode_short(result, 2, _SHORT_RESULT_BYTES) is not None:
+        return 0
     if group.kind != TXN and not (group.kind == ORDER and is_idempotent(group)):
         return 0
     size = 0

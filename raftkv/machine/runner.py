@@ -40,6 +40,7 @@ from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.protocol.string_pool import StringPool
+from raftkv.rules import CURRENT
 from raftkv.store.slots import key_slot
 from raftkv.versions import GROWTH_CEILING, LATEST, PUT_BACK_ON_FULL_DISK
 
@@ -157,7 +158,7 @@ class Runner:
         """
         self.refusal = refusal
         self._accepts_writes = refusal is None and not self.full
-        self._direct = {
+        self._versioned = {
             name: (command.function, command.arity)
             for name, command in TABLE.items()
             if command.scope == "data"
@@ -165,6 +166,8 @@ class Runner:
             and (self._accepts_writes or not takes_space(command))
         }
         """Handler and arity of the commands without subcommands, by common spellings: one lookup on the hot path."""
+        self._direct = {name: (CURRENT.get(rule, rule), arity) for name, (rule, arity) in self._versioned.items()}
+        """The same for entries of the latest cluster version, without the call that selects a rule."""
 
     def set_full(self, *, full: bool) -> None:
         """Set whether memory is full."""
@@ -312,6 +315,9 @@ class Runner:
         try:
             if context.version < LATEST:
                 _check_known(argv, context.version)
+                found = self._versioned.get(argv[0])
+            else:
+                found = self._direct.get(argv[0])
             if self.guard is not None:
                 self.guard.check(context, argv)
             if may_unshare:
@@ -320,7 +326,7 @@ class Runner:
                 )
             if keyspace.job_limits is not None and keyspace.job_limits.command_bytes_max and len(argv) > 3:
                 admit_values(context, argv)
-            if (found := self._direct.get(argv[0])) is None:
+            if found is None:
                 return self._run_any(context, argv)
             function, arity = found
             if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
