@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
-from raftkv.commands.request_memory import new_budget
+from raftkv.commands.request_memory import ELEMENT_BYTES, new_budget
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
@@ -20,6 +20,7 @@ from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import versioned
+from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS, LOGGED_PUBLISH
 
@@ -39,6 +40,8 @@ GET of a transaction could return another copy of a long string, and a pop with 
 _RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET".split())
 _ENCODED_AGAIN_BYTES_MAX: Final = 64 * 1024
 """Up to this size of a transaction, common commands take the fast path even after others, and are copied for that."""
+_FAST_BYTES_MAX: Final = 2 * FAST_REPLY_BYTES_MAX
+"""More than the replies of one run of the fast path."""
 _NAME: Final = itemgetter(0)
 
 
@@ -133,8 +136,10 @@ def run_admitted(
         finally:
             context.in_transaction = False
             runner.growth.end_transaction(context)
-    elif host.keyspace.savepoint is not None and host.keyspace.job_limits is not None:
-        refusal = None if (memory := new_budget(context)) is None else memory.hold_replies(replies)
+    elif host.keyspace.savepoint is not None and (limits := host.keyspace.job_limits) is not None:
+        may_exceed = limits.request_bytes_max < _FAST_BYTES_MAX + ELEMENT_BYTES * len(replies)
+        if may_exceed and (memory := new_budget(context)) is not None:
+            refusal = memory.hold_replies(replies)
     if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
         refusal = reply_too_large(reply_bytes_max)
     if refusal is None and savepoint is not None:
@@ -194,7 +199,8 @@ def _run_commands(
             if type(reply := runner.call(context, argv)) in SMALL:
                 replies.append(reply)
             else:
-                replies.append(reply if type(reply) is bytes else (pool := pool or StringPool()).share(reply))
+                is_alone = pool is None and at + 1 == count
+                replies.append(reply if is_alone or type(reply) is bytes else (pool := pool or StringPool()).share(reply))
                 if context.keyspace.savepoint is not None:
                     if isinstance(reply, CommandError) and is_refusal(reply):
                         return reply

@@ -85,7 +85,7 @@ def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, 
 def value_type_of(value: Any) -> ValueType[Any]:
     """Return the type of a stored value or stub. Raises KeyError if it has none, which means that a bug corrupted it."""
     kind = type(value)
-    return BY_CLASS.get(kind) or (BY_NUMBER[value.kind] if kind is ColdValue else BY_CLASS[kind.__base__])
+    return BY_CLASS.get(kind) or (BY_NUMBER[value.kind] if kind is ColdValue else BY_CLASS[kind.__mro__[1]])
 
 
 def known_type_of(value: Any) -> ValueType[Any] | None:
