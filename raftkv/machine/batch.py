@@ -39,7 +39,6 @@ import msgspec
 from raftkv.errors import InvariantError
 from raftkv.fast import parse, read_groups
 from raftkv.protocol.parser import parse_in_chunks
-from raftkv.util.chunking import CHUNK_SIZE
 from raftkv.versions import LATEST
 
 VERSION: Final = LATEST
@@ -70,6 +69,7 @@ _WATCH: Final = struct.Struct("!BQI")
 _RUN: Final = struct.Struct("!16sQQB")
 _NUMBERS: Final = {OPEN: struct.Struct("!Q"), DIGEST: struct.Struct("!QQ"), FORWARDED: struct.Struct("!QQQ")}
 """The layout of ``Group.numbers``, by the kind of group."""
+_FEW_COMMANDS: Final = 64
 _NO_WATCHES: Final = _COUNT.pack(0)
 _ENTRY_BYTES: Final = _ENTRY.size
 _GROUP_BYTES: Final = _GROUP.size
@@ -277,7 +277,7 @@ def commands_in(group: Group) -> list[list[bytes]]:
     """
     data, count = group.data, group.commands
     size = len(data)
-    commands, end = parse(data, 0, count, size, size) if count <= CHUNK_SIZE else parse_in_chunks(data, count)
+    commands, end = parse(data, 0, count, size, size) if count <= _FEW_COMMANDS else parse_in_chunks(data, count)
     if len(commands) != count or end != size:
         msg = f"log entry holds a group of {size} bytes that are not the {group.commands} commands declared"
         raise InvariantError(msg)

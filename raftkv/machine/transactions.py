@@ -200,7 +200,9 @@ def _run_commands(
                 replies.append(reply)
             else:
                 is_alone = pool is None and at + 1 == count
-                replies.append(reply if is_alone or type(reply) is bytes else (pool := pool or StringPool()).share(reply))
+                replies.append(
+                    reply if is_alone or type(reply) is bytes else (pool := pool or StringPool()).share(reply)
+                )
                 if context.keyspace.savepoint is not None:
                     if isinstance(reply, CommandError) and is_refusal(reply):
                         return reply
