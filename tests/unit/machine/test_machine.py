@@ -301,7 +301,8 @@ def test_unexpected_exception_fails_the_apply(monkeypatch, count):
     def broken(_context, _argv):
         raise ZeroDivisionError
 
-    monkeypatch.setitem(replica.machine.runner._direct, b"APPEND", (broken, command.arity))
+    for handlers in (replica.machine.runner._direct, replica.machine.runner._versioned):
+        monkeypatch.setitem(handlers, b"APPEND", (broken, command.arity))
     with pytest.raises(ApplyFailedError) as failure:
         replica.apply(plain(*[[b"APPEND", b"k", b"v"]] * count))
     assert isinstance(failure.value.__cause__, ZeroDivisionError)
