@@ -177,7 +177,7 @@ class ScriptRuntime:
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
             ctx.memory, self.engine.budget = outer, None
-            if self._refusals is not None:
+            if self._error_counts:
                 self._report_errors(reply)
 
     def _end_after_error(self, reply: Reply, savepoint: Savepoint | None, *, reads: bool, is_covered: bool) -> Reply:
