@@ -350,7 +350,8 @@ class BlockedClients:
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
         if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
-            if self.unconfirmed_bytes and self.room(origin) <= 0:
+            is_full = self.unconfirmed_bytes and self.room(origin) <= 0
+            if is_full and any(context.db.stored(key) is not None for key in _keys_of(blocked)):
                 self._set_delayed(blocked, is_delayed=True)
             else:
                 self._run_or_enqueue(context, blocked)

@@ -155,7 +155,8 @@ class Sessions:
 
     def store_reply(self, run: SessionRequest, reply: tuple[bytes, bytes]) -> None:
         """Store the reply to a request, in the session that was used last. This may drop older replies."""
-        session = self.by_id[run.session]
+        if (session := self.by_id.get(run.session)) is None:  # it gave way to the blocked clients that it has served
+            return
         session.replies[run.sequence] = reply
         self._room -= (size := _size(reply)) + REPLY_OVERHEAD_BYTES
         if size > MEDIUM_REPLY_BYTES:

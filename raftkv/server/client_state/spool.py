@@ -1,7 +1,7 @@
 """Delivers the large replies of applied writes no faster than clients read them.
 
 One log entry can produce more replies than the RAM holds. Apply cannot pause, and a reply may be the only copy of a
-popped element. So the excess waits in temporary files, and is delivered in order as the client buffers have room. A
+popped element. So the excess waits in temporary files, and is delivered as the client buffers have room. A
 client that is reading such a reply is the last that ``maxmemory_clients`` evicts.
 """
 
@@ -36,6 +36,8 @@ POLL_S: Final = 0.002
 """A transport does not report that its buffer has drained."""
 FILE_BYTES: Final = 32 * 1024 * 1024
 """A file is freed with its last reply, so a new one begins at this size."""
+_OVERTAKING_SHARE: Final = 8
+"""A reply up to this fraction of the window does not queue behind larger ones, whose clients may be slow."""
 _POLL_GAP_S_MAX: Final = 0.1
 """A longer gap between two polls means that this node was busy, which is not held against its clients."""
 
@@ -169,7 +171,7 @@ class ReplySpool:
                     self.protect(client.recipient, ignore if run is None else partial(on_sent, run, size))
             complete(result)
 
-        if not self._waiting and self._admits(size):
+        if (not self._waiting or size * _OVERTAKING_SHARE <= self._memory.window) and self._admits(size):
             deliver()
         else:
             load = load if is_stored else self._store(load(), request.proto)
@@ -177,8 +179,8 @@ class ReplySpool:
             self._poll_later()
 
     def when_room(self, action: Callable[[], None]) -> None:
-        """Call ``action``, which leads to more large replies, in turn with the replies that wait for room."""
-        if not self._waiting and self._admits(0):
+        """Call ``action``, which leads to more large replies, once the client buffers have room."""
+        if self._admits(0):
             action()
         else:
             self._waiting.append((0, action))
@@ -234,6 +236,7 @@ class ReplySpool:
                 self._memory.protected.discard(recipient)
                 for on_sent in () if recipient.has_lost_output else progress.on_sent:
                     on_sent()
+        self._delivered_bytes = 0  # or the replies that overtake could hold the queue up for good
         while self._waiting and self._admits(self._waiting[0][0]):
             with contain("reply"):
                 self._waiting.popleft()[1]()

@@ -91,6 +91,25 @@ def test_commands_cannot_wait_for_more_keys_than_fit(stage):
     assert (client, "this request needs more" in str(reply)) == (2, True)
 
 
+def test_a_command_on_absent_keys_times_out_although_its_origin_has_no_room(stage):
+    stage.do(f"RPUSH q {LONG}")
+    stage.block(1, "BLPOP q 0")
+    stage.block(2, "BLPOP absent 1", 1000)
+    stage.now_ms += 2000
+    stage.do("DEL other")
+    assert [*stage.take()] == [1, 2]
+
+
+def test_a_push_completes_if_its_session_gives_way_to_those_that_it_serves(stage):
+    stage.do(f"SET k {'x' * 500}")
+    pusher, *others = stage.open(14)
+    for client, session in enumerate(others):
+        stage.apply(*(request(session, sequence, "GETEX k") for sequence in range(1, 61)))
+        stage.apply(block_group(HERE, client, 1, 0, 0, words("BLPOP q 0"), SessionRequest(session, 100, 0)))
+    ((reply, _),) = stage.apply(request(pusher, 1, f"RPUSH q {('y' * 480 + ' ') * 12}{'z' * 9000}"))
+    assert (reply, pusher in stage.machine.sessions.by_id) == (b":13\r\n", False)
+
+
 def test_an_origin_that_does_not_confirm_delays_only_its_own_clients_which_keep_their_places(stage):
     for client, origin in enumerate((HERE, HERE, THERE, THERE), 1):
         stage.block(client, "BLPOP q 0", origin=origin)

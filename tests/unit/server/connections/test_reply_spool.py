@@ -40,9 +40,9 @@ class World:
             for function, *args in due:
                 function(*args)
 
-    def complete(self, result, done, client=None):
+    def complete(self, result, done, client=None, size=None):
         request = PendingGroup(Group(TXN, 0, 0, b"", run=RUN), [], 3, done, client)
-        request.complete_row(self.node.clients.spool.defer(self.on_sent, result, len(REPLY), request))
+        request.complete_row(self.node.clients.spool.defer(self.on_sent, result, size or len(REPLY), request))
 
     def pop(self):
         peer = not_reading(self.node.connect())
@@ -78,6 +78,14 @@ def test_a_result_waits_in_a_file_until_the_earlier_reply_is_read(world, result,
     world.run()
     done.assert_called_once_with(expected or result, None)
     assert [reference() for reference in world.node.clients.spool._files] == [None]
+
+
+def test_a_reply_that_fits_overtakes_a_larger_one(world):
+    world.node.clients.memory.set_limit(500_000, lambda: False)
+    world.pop()
+    world.complete(REPLY, large := Mock())
+    world.complete(b"+a\r\n", small := Mock(), size=70_000)
+    assert (large.called, small.called) == (False, True)
 
 
 def test_clients_that_do_not_read_give_way(world):
