@@ -85,7 +85,7 @@ def _merge(step: Merged, replies: Mapping[int, Sequence[bytes]]) -> bytes:
 
 def _in_key_order(arrays: list[bytes], order: list[int]) -> bytes:
     """Copy each item only once, because the arrays may take much of the node's memory."""
-    views, offsets = [*map(memoryview, arrays)], [array.index(b"\n") + 1 for array in arrays]
+    views, offsets = [memoryview(array) for array in arrays], [array.index(b"\n") + 1 for array in arrays]
     pieces: list[bytes | memoryview] = [b"*%d\r\n" % len(order)]
     for source in order:
         start = offsets[source]
