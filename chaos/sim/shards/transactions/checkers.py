@@ -90,7 +90,7 @@ class Atomicity:
 
     def _follow(self, number: int, machine: StateMachine, order: TransactionOrder, outcome: Outcome | None) -> None:
         shard, state = self._shards[number], machine.transactions
-        if isinstance(order, orders.Confirm):
+        if isinstance(order, orders.Confirm | orders.Forget):
             for transaction in [item for item in shard.unconfirmed if item not in state.decisions]:
                 others = shard.unconfirmed.pop(transaction).others
                 if waiting := [other for other in others if transaction in self._shards[other].held]:
