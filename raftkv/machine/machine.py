@@ -98,6 +98,7 @@ from raftkv.machine.watches import ChangeListener, Watches
 from raftkv.protocol.encoder import encode, encode_short
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.protocol.sizes import SMALL, exceeds, payload_bytes
+from raftkv.rules import versioned
 from raftkv.store.cold import BATCH_BYTES
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
@@ -132,6 +133,12 @@ MissingDatabaseError.
 
 def _noop() -> None:
     return None
+
+
+@versioned
+def _pipeline_cut(_context: Context, sent_max: int) -> int:
+    """Return the size of the replies at which a pipeline stops, which leaves most of the room for the last one."""
+    return sent_max // 16 + 1
 
 
 def _as_temporary(error: CommandError, room: int) -> CommandError:
@@ -655,8 +662,9 @@ class StateMachine:
         kept_max = self.sessions.room(SESSION_REPLY_BYTES_MAX, self.stamp_ms)
         sent_max = min(PIPELINE_REPLY_BYTES_MAX, self.sessions.spare_bytes or PIPELINE_REPLY_BYTES_MAX)
         # Beyond the room, sizes are estimates. The margin keeps those from deciding what a replica stores.
-        room = max(sent_max if is_awaited else 0, 2 * kept_max)
-        replies, size, _, _ = self.runner.run_encoded(context, rest.data, rest.count, proto, room)
+        cut = _pipeline_cut(context, sent_max)
+        room = max(sent_max if is_awaited else 0, 2 * kept_max, 2 * cut)
+        replies, size, _, _ = self.runner.run_encoded(context, rest.data, rest.count, proto, room, cut=cut)
         fits = size + len(earlier) <= kept_max
         replies = rest.merged(replies, self.keyspace.locked_slots if fits else ()) if replies else b""
         kept = replies if fits else _PIPELINE_TOO_LARGE * group.commands

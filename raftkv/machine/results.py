@@ -13,6 +13,9 @@ from raftkv.protocol.encoder import encode_many, encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
 
+NOT_RUN: Final = b"-TRYAGAIN the replies before this command are large, so it did not run; send it again\r\n"
+"""The reply to the rest of a proxy's pipeline. The proxy sends those commands again, for each client separately."""
+
 
 class EncodedReplies(NamedTuple):
     """The encoded replies to a sequence of commands."""

@@ -26,6 +26,7 @@ from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
 from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.results import (
+    NOT_RUN,
     SMALL_RESULT_BYTES,
     EncodedReplies,
     Requester,
@@ -41,6 +42,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import CURRENT
+from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.slots import key_slot
 from raftkv.versions import GROWTH_CEILING, LATEST, PUT_BACK_ON_FULL_DISK
 
@@ -477,6 +479,7 @@ class Runner:
         *,
         writes: bool = True,
         parsed: list[Argv] | None = None,
+        cut: int = 0,
     ) -> EncodedReplies:
         """Run the ``count`` RESP-encoded commands in ``raw``, and encode the replies in RESP version ``proto`` (0
         discards them).
@@ -486,6 +489,9 @@ class Runner:
         commands passed to the ordinary handlers at once grows with each attempt. Replies beyond ``room`` bytes are
         counted but not kept. Commands that are given as ``parsed`` too all go to their handlers.
 
+        Once the replies exceed ``cut`` bytes, if that is given, the other commands get NOT_RUN. For that to happen at the
+        same command on every replica, ``room`` must be at least twice as much.
+
         Raises InvariantError unless ``raw`` holds exactly ``count`` commands in canonical RESP.
         """
         at = size = misses = 0
@@ -494,6 +500,8 @@ class Runner:
         errors: list[tuple[Argv, Reply]] = []
         use_fast_path = not parsed and (not writes or (self._accepts_writes and self.stepper is None))
         while count:
+            if cut and size + 4 * FAST_REPLY_BYTES_MAX > cut:  # the fast path would not stop there
+                use_fast_path = False
             if use_fast_path and (self._accepts_writes or not writes):  # a command may have filled the memory
                 wanted = proto if size <= room else 0
                 database = context.keyspace.databases[context.db_index]
@@ -512,6 +520,10 @@ class Runner:
             together *= _GROWTH
             count -= len(commands)
             for argv in commands:  # each reply is encoded at once, so that large ones do not pile up
+                if cut and size > cut:
+                    parts.append(NOT_RUN)
+                    size += len(NOT_RUN)
+                    continue
                 reply = self.run_one(context, argv)
                 if not proto:
                     continue
@@ -523,6 +535,8 @@ class Runner:
                     size += length
                     misses += missed
                     errors += failed
+                    if cut and failed:  # their wording may differ between releases
+                        cut, room = cut + length, room + length
                 parts.append(encoded)
         if at != len(raw):
             raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")

@@ -29,7 +29,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS, key_slot
 
-_REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ")
+_REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ", b"-TRYAGAIN the replies before ")
 
 
 class ScriptSlot:

@@ -6,7 +6,8 @@ are one request of a session, so they run exactly once: a retry gets the stored 
 
 A write has no session, and is never sent twice, if it is
 
-* a client's write for this node's own shard, where it is as safe as that of any client of this node,
+* a client's write for this node's own shard, where it is as safe as that of any client of this node, unless
+  it shares a batch whose replies may be large: only a session's pipeline stops before they are too large to deliver,
 * for an eventual database, or for a shard below cluster version 10,
 * not a data command, or
 * *declined*: the shard would reject one of the commands before it logs them. Without a session, each gets its own reply.
@@ -21,6 +22,7 @@ from typing import Final, TypeAlias
 
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import split_replies
+from raftkv.machine.results import NOT_RUN
 from raftkv.machine.sessions import SessionError
 from raftkv.routing.delivery import Delivery, Failure, Next
 from raftkv.server.proxy.context import FAILED, Sender, decode_failure, session_head
@@ -165,7 +167,8 @@ class Exchange(Delivery):
         """Return whether a command got a refusal that its session may not have stored, so that an earlier attempt
         could still run.
         """
-        return any(reply.startswith(b"-TRYAGAIN ") for reply in split_replies(replies, [1] * self._count) or ())
+        found = split_replies(replies, [1] * self._count) or ()
+        return any(reply.startswith(b"-TRYAGAIN ") and reply != NOT_RUN for reply in found)
 
     def _failed(self, upstream: Upstream, replies: bytes, cause: str) -> None:
         now = self._pool.node.now

@@ -21,6 +21,7 @@ from raftkv.commands.slots import writes_prefix
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import merge_replies, split_by_shard
 from raftkv.fast.plain_proxy import Part
+from raftkv.machine.results import NOT_RUN
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state import (
     SMALL_BYTES,
@@ -35,7 +36,7 @@ from raftkv.server.connections import transact
 from raftkv.server.proxy.collected import no_room_error
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange, lost
-from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
+from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in, returns_data
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.upstream import TOO_LARGE
 from raftkv.server.telemetry import contain, containment
@@ -101,6 +102,10 @@ class Scatter:
             self._start_rows()
             return
         if router.is_eventual(sender.context.db):
+            if self._writes and len(request.rows) > 1 and router.node.clients.memory.is_scarce and returns_data(raw):
+                for row in request.split():  # without a session, nothing would stop the batch at large replies
+                    Scatter(router, sender, row, self._done, writes=True).start()
+                return
             found = bytes(2 * request.count), [(EVENTUAL_SHARD, raw, request.count)]
         self._order, self._parts = found
         self._missing = len(self._parts)
@@ -158,7 +163,7 @@ class Scatter:
         answers = self._answers
         answers[index] = replies
         self._missing -= 1
-        if self._errors or self._rows is not None or MOVED in replies:
+        if self._errors or self._rows is not None or MOVED in replies or NOT_RUN in replies:
             self._continue_rows()
         elif not self._missing:
             if self._timer is not None:
@@ -213,7 +218,7 @@ class Scatter:
 
     def _finish_row(self, row: _Row) -> None:
         router, request, replies = self._router, row.request, row.replies
-        if any(reply.startswith(MOVED) for reply in replies):
+        if NOT_RUN in replies or any(reply.startswith(MOVED) for reply in replies):
             self._finish_later(request, router.follow(self._sender, request.commands, replies, writes=self._writes))
         else:
             request.complete_raw(b"".join(replies))

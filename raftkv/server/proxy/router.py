@@ -7,14 +7,18 @@ resends it within one shard.
 from __future__ import annotations
 
 import asyncio
+import re
 from array import array
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any, Final, TypeVar
 
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
 from raftkv.fast import advance_replies, split_replies
+from raftkv.machine.results import NOT_RUN
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.routing.retries import Attempts
@@ -28,6 +32,7 @@ from raftkv.server.proxy.pool import Pool, Serve
 from raftkv.server.proxy.scripts import SharedScripts
 from raftkv.server.proxy.sessions import Sessions
 from raftkv.server.proxy.upstream import Upstream
+from raftkv.server.writes import RETURNING_WRITES
 from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import key_slot
 
@@ -36,6 +41,8 @@ EVENTUAL_SHARD: Final = 0
 """The shard that holds all of every eventual database."""
 PAUSES_S: Final = (0.0, 0.0, *(0.005 * failures for failures in range(3, 21)))
 STILL_MOVING: Final = "slots are moving between shards, or stay locked; the command did not run, so send it again"
+_COMMAND_NAME: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n([\w.]{3,20})\r")
+_RETURNING: Final = frozenset(map(str.encode, {*RETURNING_WRITES, "EVAL", "EVALSHA", "FCALL", "RAFT.AS"} - {"SET"}))
 _T = TypeVar("_T")
 
 
@@ -152,7 +159,7 @@ class Router:
         in_session = (
             writes
             and not once
-            and (shard != self.home or sender.context.unrestricted)
+            and (shard != self.home or sender.context.unrestricted or (sender.context.shared and returns_data(data)))
             and self.sessions.are_supported(shard)
             and not self.is_eventual(sender.context.db)
         )
@@ -177,7 +184,26 @@ class Router:
     async def follow(
         self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool = False
     ) -> list[bytes]:
-        """Run the commands whose reply is MOVED where it says, and return the final replies."""
+        """Run the commands whose reply is MOVED or NOT_RUN, and return the final replies."""
+        request, redirect = object(), partial(self._redirect, sender, commands, writes=writes, patient=patient)
+        try:
+            while NOT_RUN in (replies := await redirect(replies)):
+                size = sum(map(len, replies))
+                if size > self.node.settings.client_output_buffer_limit or not self.collected.hold(request, size):
+                    break
+                rest = [at for at, reply in enumerate(replies) if reply == NOT_RUN]
+                shards = {at: self.owner(sender.context.db, _slot_of(commands[at])) for at in rest}
+                await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
+                if all(replies[at] == NOT_RUN for at in rest):  # a script of an earlier release may return this
+                    break
+        finally:
+            self.collected.release(request)
+        return replies
+
+    async def _redirect(
+        self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool
+    ) -> list[bytes]:
+        """Run the commands whose reply is MOVED where it says."""
         if not (shards := self._redirected(replies)):
             return replies
         async for _ in (attempts := self.attempts()):
@@ -234,6 +260,12 @@ class Router:
             await asyncio.gather(*(run_part(*part) for part in parts.items()))
 
 
+def returns_data(data: bytes) -> bool:
+    """Return whether encoded commands may have a write that replies with stored data. A value may look like one."""
+    names = map(bytes.upper, set(_COMMAND_NAME.findall(data)))
+    return not _RETURNING.isdisjoint(names) or b"\nGET\r" in data or b"\nget\r" in data
+
+
 def _is_logged(argv: Argv) -> bool:
     """Return whether a command can be part of a session request."""
     resolved = resolve(argv)
@@ -271,6 +303,11 @@ def keys_in(command: Command, argv: Argv) -> list[bytes]:
         return command.keys_of(argv)
     except CommandError:
         return []
+
+
+def _slot_of(argv: Argv) -> int | None:
+    resolved = resolve(unwrap_script(argv))
+    return first_slot(keys_in(resolved.command, resolved.argv)) if isinstance(resolved, ResolvedCommand) else None
 
 
 def first_slot(keys: Iterable[bytes]) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -47,7 +48,7 @@ def target(tmp_path):
 @pytest.mark.parametrize("name", [name if name == "reads" else in_soak(name) for name in CROWDS])
 def test_many_large_replies_stay_within_the_memory(target, name):
     resources._send_together(target, *CROWDS[name])
-    resources._check_peaks(target, name)
+    resources.check_peaks(target, name)
 
 
 def test_an_oversized_read_fails_alone(target):
@@ -63,3 +64,19 @@ def test_an_oversized_read_fails_alone(target):
             replies = [client.read() for client in clients]
             assert replies.pop(2).startswith("TRYAGAIN")
             assert replies == [resources.MIB] * 4
+
+
+def test_simultaneous_large_pops_all_arrive(target):
+    element = bytes(resources.MIB)
+    with ExitStack() as stack, ThreadPoolExecutor(40) as pool:
+        clients = [stack.enter_context(target.connect()) for _ in range(40)]
+        for tag in map(str.encode, KEYS):
+            for at, client in enumerate(clients):
+                client.call("RPUSH", b"%b%d" % (tag, at), element)
+                client.call("DEL", "none")
+            os.kill(target.pids[0], signal.SIGSTOP)
+            for at, client in enumerate(clients):
+                client.send(encode_commands([[b"LPOP", b"%b%d" % (tag, at)], [b"INCR", b"%b%d" % (tag, at)]]))
+            os.kill(target.pids[0], signal.SIGCONT)
+            assert [*pool.map(lambda client: (client.read() == element, client.read()), clients)] == [(True, 1)] * 40
+    resources.check_peaks(target, "the pops")

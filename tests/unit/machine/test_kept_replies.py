@@ -21,6 +21,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import jobs_group
+from raftkv.machine.results import NOT_RUN
 from raftkv.machine.sessions import DROPPED_REPLY, SENT, SESSIONS
 from raftkv.protocol.encoder import encode_commands
 from raftkv.serialization import encode_msgpack
@@ -225,3 +226,14 @@ def test_a_replica_does_not_collect_the_large_results_of_other_nodes(stage):
     other.load(stage.machine.dump())
     group = Group(TXN, 0, 1, encode_commands([words("GETDEL k")]))
     assert other.apply(other.index + 1, header(0, LATEST) + encode_group(group)) == [None]
+
+
+@pytest.mark.parametrize("size", [1000, 60_000, 400_000])
+def test_a_pipeline_stops_before_its_replies_are_too_large(stage, size):
+    stage.apply(jobs_group(JobLimits(False, (), 0, 0, 16 * SPARE)))
+    (session,), count = stage.open(1), 2 * SPARE // size
+    stage.do("RPUSH q" + f" {'x' * size}" * count)
+    pops = encode_commands([words("LPOP q")] * count)
+    ((replies, _),) = stage.apply(Group(PLAIN, 0, count, pops, run=SessionRequest(session, 1, 0), numbers=(2,)))
+    assert [replies.count(NOT_RUN)] == stage.do("LLEN q") == [count - replies.count(b"$")]
+    assert SPARE < replies.index(NOT_RUN) < SPARE + size + 20
