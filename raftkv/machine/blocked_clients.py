@@ -90,9 +90,9 @@ ORIGIN_SHARE: Final = 12
 """The unconfirmed replies of one origin may take this fraction of the spare RAM, plus one reply."""
 UNCOUNTED_BYTES: Final = 1024
 """Replies up to this size do not count. ``maxclients`` bounds their sum."""
-QUEUE_BYTES: Final = 900
-FEW_ARGUMENTS: Final = 64
-"""A command with more waits only if the queues of all awaited keys fit into its memory budget."""
+QUEUE_BYTES, ARGUMENT_BYTES = 650, 250
+SHORT_COMMAND_BYTES: Final = 16 * 1024
+"""A longer command waits only if all such commands, and the queues of all awaited keys, fit into its memory budget."""
 DELAYED: Final = -1
 FROM_REPLY: Final = b"FROM-REPLY"
 _BIN32_BYTES_MIN: Final = 1 << 16
@@ -281,6 +281,7 @@ class BlockedClients:
         """A heap of timeouts. It may hold stale items for commands that already have a reply."""
         self._wake_ms: dict[tuple[int, bytes], int] = {}
         """For each key, a lower bound on when time alone makes it ready. Replicas may hold different bounds."""
+        self._waiting_bytes = 0
         self.origin_bytes_max = 0
         """The limit on each item of :attr:`unconfirmed_bytes`, or 0 for none."""
         self.unconfirmed_bytes: dict[bytes, int] = {}
@@ -360,9 +361,9 @@ class BlockedClients:
     def _run_or_enqueue(self, context: Context, blocked: BlockedCommand) -> None:
         argv = blocked.argv
         reply = self._run_for(context, blocked, argv)
-        if (reply is None or reply is NIL_ARRAY) and len(argv) > FEW_ARGUMENTS:
+        if (reply is None or reply is NIL_ARRAY) and _waiting_size(argv):
             try:
-                context.require_elements(len(self._queues) + len(argv), QUEUE_BYTES)
+                context.require_memory(self._waiting_bytes + (len(self._queues) + len(argv)) * QUEUE_BYTES)
             except LimitError as error:
                 reply = error.with_traceback(None)
         if reply is None or reply is NIL_ARRAY:
@@ -736,6 +737,7 @@ class BlockedClients:
         """
         self.checksum ^= blocked.checksum()
         if blocked.reply is None:
+            self._waiting_bytes += sign * _waiting_size(blocked.argv)
             if blocked.reply_index == DELAYED and sign > 0:
                 heapq.heappush(self._delayed.setdefault(blocked.origin, []), (blocked.since, blocked.client))
         elif (size := blocked.counted_bytes) and (total := self.unconfirmed_bytes.pop(blocked.origin, 0) + sign * size):
@@ -898,6 +900,12 @@ def _run_of(args: Argv) -> SessionRequest | None:
 def _sequences(args: Sequence[bytes]) -> dict[int, int]:
     """Parse alternating client IDs and sequence numbers into a dict."""
     return dict(zip(map(int, args[::2]), map(int, args[1::2]), strict=True))
+
+
+def _waiting_size(argv: Argv) -> int:
+    """Return the memory that a long command takes while it waits, or 0 for a short one."""
+    size = sum(map(len, argv)) + ARGUMENT_BYTES * len(argv)
+    return size if size > SHORT_COMMAND_BYTES else 0
 
 
 def _keys_of(blocked: BlockedCommand) -> Iterable[bytes]:

@@ -12,6 +12,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, Verbatim
 from raftkv.server.context import ServerContext
 
+_NAME_BYTES_MAX: Final = 64 * 1024
 _PRINTABLE: Final = range(ord("!"), ord("~") + 1)
 
 
@@ -44,6 +45,8 @@ def printable(raw: bytes, what: str) -> str:
 
     Raises CommandError with Redis' message, in which ``what`` is the subject ("Client names", "lib-name").
     """
+    if len(raw) > _NAME_BYTES_MAX:
+        raise CommandError(f"{what} cannot be longer than {_NAME_BYTES_MAX} bytes.")
     if any(byte not in _PRINTABLE for byte in raw):
         raise CommandError(f"{what} cannot contain spaces, newlines or special characters.")
     return raw.decode("ascii")

@@ -84,9 +84,10 @@ def test_large_elements_are_served_as_deliveries_are_confirmed(stage):
     assert stage.take() == {3: b"*-1\r\n", 4: [b"q", b"short"]}
 
 
-def test_commands_cannot_wait_for_more_keys_than_fit(stage):
+@pytest.mark.parametrize("keys", [" ".join(map(str, range(700))), "k" * 600_000], ids=["many", "long"])
+def test_commands_cannot_wait_for_more_keys_than_fit(stage, keys):
     for client in (1, 2):
-        stage.block(client, f"BLPOP {' '.join(f'{client}:{number}' for number in range(9000))} 0")
+        stage.block(client, f"BLPOP {keys} 0")
     stage.block(3, "BLPOP q 0")
     ((client, reply),) = stage.take().items()
     assert (client, "this request needs more" in str(reply)) == (2, True)

@@ -32,6 +32,7 @@ def test_setinfo(server):
         ([b"SETNAME", b"a b"], "ERR Client names cannot contain spaces, newlines or special characters."),
         ([b"SETNAME", b"a\n"], "ERR Client names cannot contain spaces, newlines or special characters."),
         ([b"SETNAME", b"\xff"], "ERR Client names cannot contain spaces, newlines or special characters."),
+        ([b"SETNAME", b"a" * 70_000], "ERR Client names cannot be longer than 65536 bytes."),
         ([b"SETNAME"], "ERR wrong number of arguments for 'client|setname' command"),
         ([b"SETINFO", b"a", b"b"], "ERR Unrecognized option 'a'"),
         ([b"SETINFO", b"LIB-NAME", b"a b"], "ERR lib-name cannot contain spaces, newlines or special characters."),
