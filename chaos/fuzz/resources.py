@@ -109,6 +109,7 @@ def _large_reads(count: int) -> Request:
     return _lines("GET {large}:read") * count
 
 
+_BOTH_SHARDS: Final = ["{a}:read", "{b}:read"]
 CROWDS: Final[dict[str, tuple[int, Callable[[], Request]]]] = {
     "many large writes": (30, lambda: _large_writes(2 * MIB, 2)),
     "many write pipelines": (200, lambda: _large_writes(20_000, 20)),
@@ -116,6 +117,11 @@ CROWDS: Final[dict[str, tuple[int, Callable[[], Request]]]] = {
     "many large replies": (30, lambda: [["MGET", *["{large}:read"] * 100]]),
     "many huge replies": (30, lambda: [["MGET", *["{large}:read"] * 1000]]),
     "many logged reads": (30, lambda: [["DEL", "{large}"], *_large_reads(100)]),
+    "many reads across shards": (16, lambda: [["MGET", *_BOTH_SHARDS * 10]]),
+    "many transactions across shards": (
+        16,
+        lambda: [["MULTI"], ["DEL", "{a}", "{b}"], ["MGET", *_BOTH_SHARDS * 10], ["EXEC"]],
+    ),
     "many transaction replies": (30, lambda: [["MULTI"], ["DEL", "{large}"], *_large_reads(100), ["EXEC"]]),
 }
 """Requests that this many clients send at once."""
@@ -212,6 +218,7 @@ def _send(connection: Connection, request: Request) -> list[Value]:
 def _data(keys: int) -> Iterator[Request]:
     value = struct.pack("<f", 1) * _DIMENSIONS
     yield [["FUNCTION", "LOAD", _LIBRARY], ["RPUSH", "ids", *_each("{}")], ["SET", "{large}:read", bytes(100_000)]]
+    yield [["SET", key, bytes(MIB // 2)] for key in _BOTH_SHARDS]
     for number in range(keys):
         yield [["HSET", f"h:{number}", "v", value], ["SET", f"s:{number}", value]]
 

@@ -527,6 +527,8 @@ def _seed(ctx: Context, _argv: Argv) -> Reply:
 def _select(ctx: Context, argv: Argv) -> Reply:
     _check_arg_count(argv, 2, 2)
     index = parse_int(argv[1])
+    if ctx.unlocked_reads is not None:  # databases may be added before the commit
+        ctx.unlocked_reads.read(b"SELECT", lambda: ctx.keyspace[index].eventual)
     ctx.keyspace[index]
     if ctx.db.eventual and index != ctx.db_index:
         raise RefusedError(f"database {ctx.db_index} is eventual: a script cannot leave it")

@@ -8,6 +8,7 @@ from raftkv.access.scripts import as_unrestricted, mark_proxied
 from raftkv.commands.scripts.runtime import digest_of
 from raftkv.errors import CommandError
 from raftkv.machine.catalog import Run, catalog_group
+from raftkv.machine.database_use import count_group
 from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.machine.shards.transaction_orders import Commit, Part, Prepare
 from raftkv.protocol.encoder import encode
@@ -172,3 +173,10 @@ def test_history_keeps_the_point_of_a_prepared_revert(shard, head):
     shard.tick(30_000)
     commit(shard)
     assert shard.read("GET a") == b"old"
+
+
+def test_a_database_that_is_added_meanwhile_stays_missing(shard):
+    script = f"if redis.pcall('SELECT', 20).ok then redis.call('GET', 'foreign') end {INCR}"
+    prepare(shard, ["EVAL", script, "1", "a"])
+    shard.apply(count_group(32))
+    assert commit(shard) == b":1\r\n"
