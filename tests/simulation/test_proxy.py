@@ -10,10 +10,13 @@ from chaos.sim.profiles import PROFILES, ScheduledFault
 from chaos.sim.shards.proxy import workloads
 from chaos.sim.shards.simulation import ShardedSimulation, scaled_down
 from chaos.sim.simulation import run_checked
+from raftkv.machine.results import NOT_RUN
+from raftkv.machine.runner import Runner
 from raftkv.routing.delivery import Failure
 from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand, Router
 from raftkv.server.proxy.exchange import Exchange
 from raftkv.server.proxy.router import MOVED
+from tests.repetition import in_soak
 from tests.simulation.engines import Simulator
 
 CALM = replace(PROFILES["calm"], storm_s=4.0)
@@ -41,6 +44,20 @@ def test_a_seed_determines_a_run_with_moves_and_failovers():
     assert first.elections > 2
     assert first.guards["moves_given"] > 1
     assert first.guards["proxied_pops"] > 5
+
+
+@pytest.mark.parametrize("seed", [1, *map(in_soak, range(2, 7))])
+def test_pipelines_that_stop_after_each_command_still_run_once(monkeypatch, seed):
+    run, stopped = Runner.run_encoded, []
+
+    def stop_early(*args, cut=0, **options):
+        result = run(*args, cut=min(cut, 1), **options)
+        stopped.append(NOT_RUN in result.replies)
+        return result
+
+    monkeypatch.setattr(Runner, "run_encoded", stop_early)
+    assert not simulate(seed, FAILOVERS, 3).violation
+    assert any(stopped)
 
 
 def _resend_as_new(monkeypatch, is_affected):

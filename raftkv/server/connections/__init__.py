@@ -19,7 +19,7 @@ from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import Relay, connect_as, identity_of, relay_of
 from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline
 from raftkv.server.connections.reply_writer import address_of
-from raftkv.server.connections.routing import MovedError, Routing, moved_to
+from raftkv.server.connections.routing import MovedError, Routing, moved_to, returns_data
 from raftkv.server.connections.sessions import parse_run
 from raftkv.server.connections.state import SUSPENDED
 from raftkv.server.connections.transactions import exec_
@@ -59,6 +59,7 @@ __all__ = [
     "moved_to",
     "parse_run",
     "relay_of",
+    "returns_data",
     "run_blocking",
     "spans_slots",
     "transact",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import TABLE, Argv, Command
@@ -18,6 +20,15 @@ from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import RETURNING_WRITES
 from raftkv.store.slots import key_slot
 from raftkv.util.clock import Clock
+
+_COMMAND_NAME: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n([\w.]{3,20})\r")
+_RETURNING: Final = frozenset(map(str.encode, {*RETURNING_WRITES, "EVAL", "EVALSHA", "FCALL", "RAFT.AS"} - {"SET"}))
+
+
+def returns_data(data: bytes) -> bool:
+    """Return whether encoded commands may have a write that replies with stored data. A value may look like one."""
+    names = map(bytes.upper, set(_COMMAND_NAME.findall(data)))
+    return not _RETURNING.isdisjoint(names) or b"\nGET\r" in data or b"\nget\r" in data
 
 
 class MovedError(RaftKVError):

@@ -32,11 +32,11 @@ from raftkv.server.client_state import (
     SharedBatch,
     resolve,
 )
-from raftkv.server.connections import transact
+from raftkv.server.connections import returns_data, transact
 from raftkv.server.proxy.collected import no_room_error
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange, lost
-from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in, returns_data
+from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.upstream import TOO_LARGE
 from raftkv.server.telemetry import contain, containment

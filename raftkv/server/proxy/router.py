@@ -7,7 +7,6 @@ resends it within one shard.
 from __future__ import annotations
 
 import asyncio
-import re
 from array import array
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -24,7 +23,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.routing.retries import Attempts
 from raftkv.routing.slots import owner_table, parse_redirect
 from raftkv.server.client_state import ResolvedCommand, resolve
-from raftkv.server.connections import ConnectionHost
+from raftkv.server.connections import ConnectionHost, returns_data
 from raftkv.server.proxy.collected import CollectedReplies
 from raftkv.server.proxy.context import UPKEEP, Sender, may_be_in_session
 from raftkv.server.proxy.exchange import Exchange
@@ -32,7 +31,6 @@ from raftkv.server.proxy.pool import Pool, Serve
 from raftkv.server.proxy.scripts import SharedScripts
 from raftkv.server.proxy.sessions import Sessions
 from raftkv.server.proxy.upstream import Upstream
-from raftkv.server.writes import RETURNING_WRITES
 from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import key_slot
 
@@ -41,8 +39,6 @@ EVENTUAL_SHARD: Final = 0
 """The shard that holds all of every eventual database."""
 PAUSES_S: Final = (0.0, 0.0, *(0.005 * failures for failures in range(3, 21)))
 STILL_MOVING: Final = "slots are moving between shards, or stay locked; the command did not run, so send it again"
-_COMMAND_NAME: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n([\w.]{3,20})\r")
-_RETURNING: Final = frozenset(map(str.encode, {*RETURNING_WRITES, "EVAL", "EVALSHA", "FCALL", "RAFT.AS"} - {"SET"}))
 _T = TypeVar("_T")
 
 
@@ -258,12 +254,6 @@ class Router:
             await run_part(*parts.popitem())
         else:
             await asyncio.gather(*(run_part(*part) for part in parts.items()))
-
-
-def returns_data(data: bytes) -> bool:
-    """Return whether encoded commands may have a write that replies with stored data. A value may look like one."""
-    names = map(bytes.upper, set(_COMMAND_NAME.findall(data)))
-    return not _RETURNING.isdisjoint(names) or b"\nGET\r" in data or b"\nget\r" in data
 
 
 def _is_logged(argv: Argv) -> bool:
