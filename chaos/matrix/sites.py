@@ -22,8 +22,10 @@ FILES_IMPLEMENTATIONS: Final = frozenset(
     {"persistence/files.py", "persistence/overlay.py", "persistence/storage.py", "raftkv/server/telemetry/timing.py"}
 )
 """The implementations of the Files interface."""
-EXEMPT: Final = frozenset({"raftkv/server/access/audit_log.py"})
-"""Files exempt from fault injection. Startup never reads the audit log, and a crash may truncate it (docs/operations/security.md)."""
+EXEMPT: Final = frozenset({"raftkv/server/access/audit_log.py", "raftkv/server/client_state/spool.py"})
+"""Files exempt from fault injection. Startup never reads the audit log, and a crash may truncate it (docs/operations/security.md).
+The files of waiting replies have no name, and do not outlive their process.
+"""
 METHODS: Final = {
     "pwrite": "write",
     "truncate": "truncate",

@@ -115,8 +115,17 @@ def test_a_session_reply_counts_as_sent_only_if_all_of_it_has_left(world, error)
 
 
 @pytest.mark.parametrize("has_ram", [True, False])
-def test_without_disk_space_a_result_needs_spare_ram(world, monkeypatch, has_ram):
-    monkeypatch.setattr(spool.shutil, "disk_usage", lambda _path: Mock(free=0))
+@pytest.mark.parametrize(
+    "fault",
+    [
+        ("shutil.disk_usage", lambda _path: Mock(free=0)),
+        ("os.pwrite", lambda *_: 1),
+        ("os.pwrite", Mock(side_effect=OSError)),
+    ],
+    ids=["full", "short write", "error"],
+)
+def test_without_a_working_disk_a_result_needs_spare_ram(world, monkeypatch, has_ram, fault):
+    monkeypatch.setattr(*fault)
     world.node.clients.memory.has_spare_ram = lambda: has_ram
     first, done = world.pop(), Mock()
     world.complete(b"+a\r\n", done)
