@@ -584,14 +584,14 @@ class StateMachine:
         try:
             return target_component(self.components, commands).apply(context, commands[0][1:])
         except CommandError as error:
-            return error
+            return error.with_traceback(None)
 
     def _watch(self, context: Context, keys: Argv) -> GroupResult:
         if self.runner.guard is not None:
             try:
                 self.runner.guard.check_keys(context, keys)
             except CommandError as error:
-                return error
+                return error.with_traceback(None)
         for key in keys:
             self.watches.register(context.db_index, key, self.index, self.stamp_ms)
         return self.index
@@ -600,7 +600,7 @@ class StateMachine:
         try:
             self.eventual = make_eventual(self.keyspace, self.eventual, wanted)
         except CommandError as error:
-            return error
+            return error.with_traceback(None)
         self.on_modes()
         return len(self.eventual)
 
@@ -608,7 +608,7 @@ class StateMachine:
         try:
             known = self.sessions.find(run, self.stamp_ms)
         except CommandError as error:
-            return error
+            return error.with_traceback(None)
         if known is not None:
             return known
         room = self.sessions.room(SESSION_REPLY_BYTES_MAX, self.stamp_ms)
@@ -651,7 +651,7 @@ class StateMachine:
         try:
             known = self.sessions.find(run, self.stamp_ms)
         except CommandError as error:
-            return error
+            return error.with_traceback(None)
         proto = group.numbers[0]
         earlier = b"" if known is None else known[proto - 2]
         if earlier == DROPPED_REPLY:

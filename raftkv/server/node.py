@@ -139,7 +139,7 @@ class ServerNode:
             offsite,
             Periodic(self._report_health),
             group,  # after the supervisor, so that clients are closed before the group stops
-            YoungGenerationLimit(thread_cpu_clock()),
+            YoungGenerationLimit(thread_cpu_clock(), lambda: self.memory.resident_bytes - self.memory.used),
             LazyFreeing(self.clock.monotonic),
             Periodic(self._trim_heap),
         )

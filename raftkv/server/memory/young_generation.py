@@ -28,6 +28,8 @@ FULL_COLLECTION_OBJECTS: Final = 35_000_000
 """With the incremental collector, the net allocations between full collections: about as many as otherwise."""
 MAX_YOUNG_OBJECTS: Final = 15_000
 """A collection takes about a microsecond per object when the objects refer into a large heap."""
+GROWTH_BYTES: Final = 4 * 1024 * 1024
+"""A few objects can hold much memory: an error whose traceback is in a cycle keeps all the arguments of its request."""
 CHECK_EVERY_CPU_S: Final = 0.05
 """Counting the objects takes time too. Pacing it by CPU time keeps it free for an idle node."""
 
@@ -37,7 +39,9 @@ class YoungGenerationLimit(Component):
     pauses the node for long.
     """
 
-    def __init__(self, cpu_time_s: Callable[[], float]) -> None:
+    def __init__(self, cpu_time_s: Callable[[], float], overhead_bytes: Callable[[], int] = int) -> None:
+        """``overhead_bytes`` returns the memory of the process besides its data."""
+        self._overhead_bytes, self._least_overhead = overhead_bytes, 0
         self._cpu_time_s = cpu_time_s
         self._checked_s = cpu_time_s()
         self._thresholds = gc.get_threshold()
@@ -47,13 +51,15 @@ class YoungGenerationLimit(Component):
         """Net allocations since the last full collection."""
 
     def step(self) -> None:
-        """Collect the young objects if there are more than MAX_YOUNG_OBJECTS."""
+        """Collect the young objects if there are more than MAX_YOUNG_OBJECTS, or if the process has grown."""
         now_s = self._cpu_time_s()
         if now_s - self._checked_s < CHECK_EVERY_CPU_S:
             return
         self._checked_s = now_s
-        if len(gc.get_objects(0)) <= MAX_YOUNG_OBJECTS:
+        self._least_overhead = min(self._least_overhead, overhead := self._overhead_bytes())
+        if overhead - self._least_overhead < GROWTH_BYTES and len(gc.get_objects(0)) <= MAX_YOUNG_OBJECTS:
             return
+        self._least_overhead = overhead
         if INCREMENTAL:
             self._collect_without_increments()
         else:

@@ -60,7 +60,7 @@ class Task:
         except StopIteration as stop:
             self._finish(stop.value, None)
         except RaftKVError as failure:
-            self._finish(None, failure)
+            self._finish(None, failure.with_traceback(None))  # or a cycle would keep the arguments of its frames
         except Exception:
             self._finish(None, UnknownOutcomeError("internal error. This is a bug in raftkv; see the server log"))
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import weakref
 from itertools import count
 
 import pytest
@@ -73,3 +74,16 @@ def test_an_idle_process_does_not_count_its_objects(monkeypatch):
     limit = YoungGenerationLimit(lambda: 1.0)
     monkeypatch.setattr(gc, "get_objects", lambda _: pytest.fail("counted"))
     limit.step()
+
+
+def test_a_few_objects_are_collected_once_the_process_grows():
+    gc.collect()
+    limit = YoungGenerationLimit(count().__next__, iter([0, young_generation.GROWTH_BYTES]).__next__)
+    cycle = [set()]
+    cycle.append(cycle)
+    held = weakref.ref(cycle[0])
+    del cycle
+    limit.step()
+    assert held() is not None
+    limit.step()
+    assert held() is None
