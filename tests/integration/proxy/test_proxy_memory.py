@@ -30,9 +30,10 @@ CROWDS = {
 
 
 @pytest.fixture
-def target(tmp_path):
+def target(request, tmp_path):
     cluster = ShardedCluster(tmp_path, 1, ports=free_ports, proxy=True, **resources.SETTINGS)
     target = Target(cluster, 2, NEW_INTERPRETER + resources.AS_IF_CAPPED)
+    cluster.shards[0].extra_args[0] = getattr(request, "param", [])
     try:
         target.start()
         with target.connect() as connection:
@@ -64,6 +65,22 @@ def test_an_oversized_read_fails_alone(target):
             replies = [client.read() for client in clients]
             assert replies.pop(2).startswith("TRYAGAIN")
             assert replies == [resources.MIB] * 4
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("target", [["--eventual", "1"]], indirect=True)
+def test_simultaneous_large_replies_of_eventual_writes_all_arrive(target):
+    value = bytes(resources.MIB)
+    with ExitStack() as stack, ThreadPoolExecutor(40) as pool:
+        clients = [stack.enter_context(target.connect()) for _ in range(40)]
+        for client in clients:
+            for command in (["SELECT", "1"], ["SET", "k", value], ["DEL", "none"]):
+                client.request(*command)
+        os.kill(target.pids[0], signal.SIGSTOP)
+        for client in clients:
+            client.send(encode_commands([[b"GETEX", b"k"]]))
+        os.kill(target.pids[0], signal.SIGCONT)
+        assert all(pool.map(lambda client: client.read() == value, clients))
 
 
 def test_simultaneous_large_pops_all_arrive(target):
