@@ -57,7 +57,11 @@ def _read_atomically(connection: Connection, commands: list[Argv], done: Applied
         def read(replies: Any, error: RaftKVError | None) -> None:
             finished(replies, error or next((reply for reply in replies if isinstance(reply, SlotError)), None))
 
-        connection.dispatcher.send(READ, atomic_read(commands, connection.client.db, read))
+        client = connection.client
+        request = atomic_read(commands, client.db, read)
+        if client.eventual:  # large replies may wait in a file, encoded for their client
+            request.client, request.proto = client, client.proto
+        connection.dispatcher.send(READ, request)
 
     SlotFollower(connection, start, done, commands).run()
 

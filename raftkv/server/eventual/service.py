@@ -450,6 +450,8 @@ class EventualDatabases:
                 if request.raw is None:
                     request.raw = encode_commands(request.commands)
                 rows, missed = self.runner.run_rows(context, request, writes=writes)
+                if request.group is not None:  # a read-only transaction
+                    rows = [self._defer_if_large(request, request.group, rows[0])]
                 results.append(rows)
                 if request.is_shared and not writes:
                     self._account.misses += missed
@@ -495,9 +497,13 @@ class EventualDatabases:
         except RaftKVError as error:
             request.fail(error)
             return
-        if self._budget.limit and (size := reply_bytes(request.group, reply)) > SMALL_RESULT_BYTES:
-            reply = self.runner.defer(reply, size, request)
+        reply = self._defer_if_large(request, request.group, reply)
         self._reply_when_durable(partial(self._send_replies, [request], [[reply]], None))
+
+    def _defer_if_large(self, request: PendingRequest, group: Group, reply: Any) -> Any:
+        if self._budget.limit and request.client and (size := reply_bytes(group, reply)) > SMALL_RESULT_BYTES:
+            return self.runner.defer(reply, size, request)
+        return reply
 
     def _reply_to(self, group: Group) -> Any:
         if group.kind == OPEN:

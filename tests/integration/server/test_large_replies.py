@@ -114,6 +114,20 @@ def test_simultaneous_large_replies_of_an_eventual_database_all_arrive(small):
     small.check()
 
 
+def test_waiting_replies_of_an_eventual_transaction_keep_their_protocol(small):
+    small.control.request("SELECT", "1")
+    small.control.request("HSET", "h", "f", element(7, 2 * MIB))
+
+    def read_head(client):
+        with client.makefile("rb") as file:
+            assert b"+QUEUED\r\n" in file
+            return file.read(2 * MIB)[:8]
+
+    with ThreadPoolExecutor(10) as pool:
+        clients = small.send_each(10, "HELLO 3;SELECT 1;MULTI;HGETALL h;EXEC")
+        assert {*pool.map(read_head, clients)} == {b"*1\r\n%1\r\n"}
+
+
 @pytest.mark.soak
 def test_only_clients_that_do_not_read_are_evicted(small):
     small.fill(60, MIB)
