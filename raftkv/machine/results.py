@@ -6,15 +6,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import Group
-from raftkv.protocol.encoder import encode_many, encode_short
+from raftkv.protocol.encoder import encode, encode_many, encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
 
 NOT_RUN: Final = b"-TRYAGAIN the replies before this command are large, so it did not run; send it again\r\n"
 """The reply to the rest of a proxy's pipeline. The proxy sends those commands again, for each client separately."""
+ERROR_LENGTH_MAX: Final = 512
+"""The statistics need no more of an error than this. Longer ones hold the text of a script or a client."""
 
 
 class EncodedReplies(NamedTuple):
@@ -60,11 +62,23 @@ def encode_replies(commands: Sequence[Argv], replies: Sequence[Reply], proto: in
     errors = []
     for argv, reply in zip(commands, replies, strict=True):
         if isinstance(reply, RaftKVError):
-            errors.append((argv, reply))
+            is_long = len(str(reply)) > ERROR_LENGTH_MAX
+            errors.append((argv, _shortened(reply) if is_long else reply))
     if exceeds(replies, room):
         return EncodedReplies(b"", payload_bytes(replies), 0, errors)
     raw = encode_many(replies, proto)
     return new_replies((raw, len(raw), replies.count(None), errors))
+
+
+def is_too_long_to_keep(context: Context, reply: Reply, limit: int) -> bool:
+    """Return whether the strings of a reply exceed ``limit`` bytes. Under ``maxmemory``, numbers and framing count too."""
+    if encode_short(reply, 2, min(limit, SMALL_RESULT_BYTES)) is not None:
+        return False
+    return exceeds((reply,), limit) or (context.keyspace.job_limits is not None and len(encode(reply, 2)) > limit)
+
+
+def _shortened(error: RaftKVError) -> RaftKVError:
+    return RaftKVError(error.message[:ERROR_LENGTH_MAX], code=error.code[:ERROR_LENGTH_MAX])
 
 
 class Requester(Protocol):

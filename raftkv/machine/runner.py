@@ -26,12 +26,14 @@ from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
 from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.results import (
+    ERROR_LENGTH_MAX,
     NOT_RUN,
     SMALL_RESULT_BYTES,
     EncodedReplies,
     Requester,
     RowResults,
     encode_replies,
+    is_too_long_to_keep,
     new_replies,
 )
 from raftkv.machine.shards.guard import SlotGuard
@@ -39,7 +41,7 @@ from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
-from raftkv.protocol.sizes import SMALL, exceeds
+from raftkv.protocol.sizes import SMALL
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import CURRENT
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
@@ -209,7 +211,8 @@ class Runner:
             growth.admit(context, (argv,))
             savepoint = None if argv[0].upper() in _TRIMS else atomicity.begin(context)
             reply = self._call(context, argv)
-            if atomicity.end(savepoint, is_refused=type(reply) not in SMALL and exceeds((reply,), reply_bytes_max)):
+            is_refused = type(reply) not in SMALL and is_too_long_to_keep(context, reply, reply_bytes_max)
+            if atomicity.end(savepoint, is_refused=is_refused):
                 reply = reply_too_large(reply_bytes_max)
             growth.settle(context, (argv,))
         elif (ceiling := growth.ceiling) is None or (argv[0] in growth.untracked and context.meter is None):
@@ -535,7 +538,7 @@ class Runner:
                     size += length
                     misses += missed
                     errors += failed
-                    if cut and failed:  # their wording may differ between releases
+                    if cut and failed and length <= ERROR_LENGTH_MAX:  # its wording may differ between releases
                         cut, room = cut + length, room + length
                 parts.append(encoded)
         if at != len(raw):

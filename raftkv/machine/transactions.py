@@ -13,11 +13,12 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import ELEMENT_BYTES, new_budget
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
+from raftkv.machine.results import is_too_long_to_keep
 from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.protocol.sizes import SMALL, exceeds
+from raftkv.protocol.sizes import SMALL
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import versioned
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
@@ -140,7 +141,7 @@ def run_admitted(
         may_exceed = limits.request_bytes_max < _FAST_BYTES_MAX + ELEMENT_BYTES * len(replies)
         if may_exceed and (memory := new_budget(context)) is not None:
             refusal = memory.hold_replies(replies)
-    if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
+    if refusal is None and reply_bytes_max and savepoint and is_too_long_to_keep(context, replies, reply_bytes_max):
         refusal = reply_too_large(reply_bytes_max)
     if refusal is None and savepoint is not None:
         savepoint.commit()

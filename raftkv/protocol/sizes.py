@@ -9,11 +9,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from raftkv.errors import CommandError
 from raftkv.protocol.replies import ByProtocol, NilArray, Reply, Verbatim
 
 SMALL: Final = frozenset({str, int, bool, float, type(None), NilArray})
 """Reply types whose size is negligible."""
 _BYTES: Final = frozenset({bytes})
+
+
+class LongStatus(str):
+    """A status from a script, whose size is not negligible."""
+
+    __slots__ = ()
+
+
+class LongError(CommandError):
+    """An error from a script, whose size is not negligible."""
+
+
+LONG_TEXT: Final = frozenset({LongStatus, LongError})
 
 
 def exceeds(replies: Sequence[Reply], limit: int) -> bool:
@@ -36,4 +50,6 @@ def payload_bytes(reply: Reply) -> int:
         return sum(map(payload_bytes, reply)) + sum(map(payload_bytes, reply.values()))
     if isinstance(reply, ByProtocol):
         return payload_bytes(reply.resp2)
+    if type(reply) in LONG_TEXT:
+        return len(str(reply))
     return len(reply.text) if isinstance(reply, Verbatim) else 0

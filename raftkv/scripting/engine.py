@@ -44,6 +44,7 @@ from raftkv.scripting.values import (
     ERROR,
     OK,
     ROW,
+    Hold,
     c_string,
     command_args,
     error_reply,
@@ -396,13 +397,13 @@ class Engine:
             return OK_REPLY
         buffered = self._pop_buffered()
         if kind == ROW:
-            return from_lua(iter([*buffered, *result[1:]]))
+            return self._convert(from_lua, iter([*buffered, *result[1:]]))
         if kind == ERROR:
             _, text, source, line = result
             text = c_string(text)
             if source is not None and not self._examining:
                 text = b"%b script: %b, on %b:%d." % (text, program.digest, source, line)
-            return error_reply(text)
+            return self._convert(error_reply, text)
         if result[1] == b"host":
             raise MemoryError("Lua could not allocate memory")
         refusal, self._over_budget = self._over_budget, None
@@ -411,6 +412,18 @@ class Engine:
         steps, _, memory_kib = self._limits
         limit = f"after {steps} steps" if result[1] == b"steps" else f"at {memory_kib // 1024} MiB of memory"
         return ScriptStoppedError(limit, program.digest.decode())
+
+    def _convert(self, convert: Callable[[Any, Hold], Reply], result: object) -> Reply:
+        """Convert a script's result within the budget. If a transaction keeps the reply, it counts that by itself."""
+        if (budget := self.budget) is None or self._examining:
+            return convert(result, None)
+        held = budget.held
+        try:
+            return convert(result, budget.hold)
+        except LimitError as error:
+            return error.with_traceback(None)
+        finally:
+            budget.held = held
 
     # ------------------------------------------------------------ called by Lua
     # No exception may escape from these methods, since the script could catch it. It is re-raised after Lua returns.

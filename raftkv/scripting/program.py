@@ -36,6 +36,7 @@ class MemoryBudget(Protocol):
     """See :class:`raftkv.commands.request_memory.RequestMemory`."""
 
     spare: int
+    held: int
 
     def require(self, size: int) -> None: ...
     def hold(self, size: int) -> None: ...

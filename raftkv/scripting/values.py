@@ -24,6 +24,7 @@ from raftkv.protocol.replies import (
     SetReply,
     Verbatim,
 )
+from raftkv.protocol.sizes import LONG_TEXT, LongError, LongStatus
 
 OK, ERROR, ROW, ENDED, CHARGE, LIST = range(1, 7)
 """Type tags of values. The Lua files and native/calls.h use the same numbers."""
@@ -35,6 +36,8 @@ _TABLE_ITEMS: Final = 10
 
 Table = Callable[[Any], Any]
 """Converts a list or a dict to a Lua table."""
+Hold = Callable[[int], None] | None
+"""Takes bytes from the request's budget, if it has one. Raises LimitError."""
 
 
 # ------------------------------------------------------------------ into Lua
@@ -49,7 +52,7 @@ def measure(reply: Reply) -> tuple[int, int]:
     elif isinstance(reply, Pairs):
         reply = list(chain.from_iterable(reply))
     elif not isinstance(reply, list | tuple):
-        return 5, 0
+        return 5, _text_bytes(str(reply)) if type(reply) in LONG_TEXT else 0
     if _ONLY_BYTES.issuperset(map(type, reply)):
         return _TABLE_ITEMS + len(reply), sum(map(len, reply))
     items, size = _TABLE_ITEMS, 0
@@ -58,6 +61,11 @@ def measure(reply: Reply) -> tuple[int, int]:
         items += more_items + 1
         size += more_size
     return items, size
+
+
+def _text_bytes(text: str | bytes) -> int:
+    """An error holds its text twice, and one wide character widens a whole string."""
+    return len(text) * (2 if text.isascii() else 8)
 
 
 def to_lua(reply: Reply, resp: int, table: Table) -> tuple[Any, ...]:
@@ -143,6 +151,7 @@ def _format_number(value: Any) -> bytes:
 _ARRAY, _STATUS, _FAILURE, _DOUBLE, _MAP, _SET, _BOOLEAN, _BIG, _VERBATIM = range(1, 10)
 _INT64: Final = 1 << 63
 _LINE_BREAKS: Final = bytes.maketrans(b"\r\n", b"  ")
+_SHORT_TEXT_BYTES: Final = 64
 _KEY_TYPES: Final = frozenset({bytes, int, str})
 
 
@@ -151,7 +160,7 @@ def to_integer(value: float) -> int:
     return int(value) if math.isfinite(value) and -_INT64 <= value < _INT64 else -_INT64
 
 
-def from_lua(row: Iterator[Any]) -> Reply:
+def from_lua(row: Iterator[Any], hold: Hold) -> Reply:
     """Convert the next value of a Lua script's result to a reply.
 
     ``row`` iterates over the result as a flat sequence. A Lua table appears as ``True``, a type tag and a count,
@@ -165,26 +174,36 @@ def from_lua(row: Iterator[Any]) -> Reply:
         return None if value is False else to_integer(value)
     kind, count = next(row), next(row)
     if kind == _ARRAY:
-        return [from_lua(row) for _ in range(count)]
+        return [from_lua(row, hold) for _ in range(count)]
     if kind == _MAP:
-        return _map([(from_lua(row), from_lua(row)) for _ in range(count)])
+        return _map([(from_lua(row, hold), from_lua(row, hold)) for _ in range(count)])
     if kind == _SET:
-        return SetReply([from_lua(row) for _ in range(count)])
-    return bool(count) if kind == _BOOLEAN else _special(kind, row)
+        return SetReply([from_lua(row, hold) for _ in range(count)])
+    return bool(count) if kind == _BOOLEAN else _special(kind, row, hold)
 
 
-def _special(kind: int, row: Iterator[Any]) -> Reply:
+def _special(kind: int, row: Iterator[Any], hold: Hold) -> Reply:
     text: bytes = next(row)
     if kind == _STATUS:
-        return c_string(text).decode("utf-8", "surrogateescape")
+        text = c_string(text)
+        return (LongStatus if _hold_long(text, hold) else str)(text, "utf-8", "surrogateescape")
     if kind == _FAILURE:
-        return error_reply(c_string(text))
+        return error_reply(c_string(text), hold)
     if kind == _DOUBLE:
         return float(text)
     if kind == _BIG:
         return BigNumber(text.translate(_LINE_BREAKS))
     name = c_string(text)[:3].ljust(3)
-    return Verbatim(next(row), name.decode() if name.isascii() else "txt")
+    reply = Verbatim(next(row), name.decode() if name.isascii() else "txt")
+    return reply if hold is None else ByProtocol(reply.text, reply)  # measure() counts only this form
+
+
+def _hold_long(text: bytes, hold: Hold) -> bool:
+    """Return whether a status or error counts towards the budget, and if so take what decoding and encoding it need."""
+    if hold is None or len(text) <= _SHORT_TEXT_BYTES:
+        return False
+    hold(2 * _text_bytes(text))
+    return True
 
 
 def _map(pairs: list[tuple[Reply, Reply]]) -> Reply:
@@ -203,8 +222,9 @@ def c_string(text: bytes) -> bytes:
     return text.partition(b"\0")[0]
 
 
-def error_reply(text: bytes) -> CommandError:
+def error_reply(text: bytes, hold: Hold = None) -> CommandError:
     """Parse an error line into a CommandError. The first word is the error code."""
+    kind = LongError if _hold_long(text, hold) else CommandError
     line = text.decode("utf-8", "surrogateescape")
     code, _, message = line.partition(" ")
-    return CommandError(message, code=code if message else line)
+    return kind(message, code=code if message else line)

@@ -18,7 +18,14 @@ from raftkv import fast
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, ForwardedError, MissingDatabaseError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, Group, encode_group, plain_head
-from raftkv.machine.results import DeferredResult, EncodedReplies, PerRequestResults, RowResults, encode_replies
+from raftkv.machine.results import (
+    ERROR_LENGTH_MAX,
+    DeferredResult,
+    EncodedReplies,
+    PerRequestResults,
+    RowResults,
+    encode_replies,
+)
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
@@ -158,7 +165,7 @@ class PendingRequest:
         errors: list[tuple[Argv, RaftKVError]] = []
         for at, reply in enumerate(fast.split_replies(replies, [1] * self.count) or ()):
             if reply.startswith(b"-"):
-                errors.append((self.commands[at], _decode_error(reply)))
+                errors.append((self.commands[at], _decode_error(reply[:ERROR_LENGTH_MAX])))
         return EncodedReplies(replies, len(replies), 0, errors)
 
     @property

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftkv.errors import UnknownOutcomeError
 from raftkv.machine.batch import SessionRequest
-from raftkv.machine.results import DeferredResult, EncodedReplies
+from raftkv.machine.results import ERROR_LENGTH_MAX, DeferredResult, EncodedReplies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw
 from raftkv.protocol.sizes import SMALL
@@ -62,7 +62,7 @@ class _File:
             return lambda: EncodedReplies(load(), *rest)
         is_pair, order = type(result) is tuple, [*map(id, result)]
         items = dict(zip(order, result, strict=True))  # a value that is read many times is written once
-        kept = {key: item for key, item in items.items() if type(item) in SMALL or isinstance(item, Exception)}
+        kept = {key: item for key, item in items.items() if _is_small(item)}
         loads = {
             key: self._append(item if is_pair else encode(item, proto))
             for key, item in items.items()
@@ -242,6 +242,10 @@ class ReplySpool:
                 self._waiting.popleft()[1]()
         if self._waiting or self._memory.protected:
             self._poll_later()
+
+
+def _is_small(reply: object) -> bool:
+    return type(reply) in SMALL or (isinstance(reply, Exception) and len(str(reply)) <= ERROR_LENGTH_MAX)
 
 
 def _fail(reason: str) -> None:

@@ -44,6 +44,7 @@ BATCH_COMMANDS_BOUNDS: Final = tuple(float(2**power) for power in range(15))
 BATCH_BYTES_BOUNDS: Final = tuple(float(64 * 4**power) for power in range(11))
 OVERFLOW_MICROS: Final = 3_600_000_000
 """The bound shown for the overflow bucket: the maximum request_timeout_ms, which no call can exceed."""
+_ERROR_CODE_LENGTH_MAX: Final = 128
 ERROR_CODES_MAX: Final = 128
 """Error codes counted by name, as in Redis; any further one counts as ``OTHER``."""
 RATE_SAMPLES_MAX: Final = 16
@@ -265,7 +266,7 @@ class Metrics:
         """Count ``count`` error replies with the given code (``ERR``, ``WRONGTYPE``)."""
         if code.endswith(":"):  # the name of a search index, which would crowd out real codes
             code = "ERR"
-        if code not in self.errors and len(self.errors) >= ERROR_CODES_MAX:
+        if code not in self.errors and (len(self.errors) >= ERROR_CODES_MAX or len(code) > _ERROR_CODE_LENGTH_MAX):
             code = "OTHER"
         self.errors[code] = self.errors.get(code, 0) + count
 

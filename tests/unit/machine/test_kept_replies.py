@@ -238,3 +238,23 @@ def test_a_pipeline_stops_before_its_replies_are_too_large(stage, size):
     ((replies, _),) = stage.apply(Group(PLAIN, 0, count, pops, run=SessionRequest(session, 1, 0), numbers=(2,)))
     assert [replies.count(NOT_RUN)] == stage.do("LLEN q") == [count - replies.count(b"$")]
     assert SPARE < replies.index(NOT_RUN) < SPARE + size + 20
+
+
+def pipeline(stage, *commands):
+    (session,) = stage.open(1)
+    group = Group(PLAIN, 0, len(commands), encode_commands(commands), run=SessionRequest(session, 1, 0), numbers=(2,))
+    return stage.apply(group)[0][0]
+
+
+def test_long_errors_stop_a_pipeline_too(stage):
+    assert pipeline(stage, *[[b"EVAL", b"error(('x'):rep(40000))", b"0"]] * 5).count(NOT_RUN) == 3
+
+
+@pytest.mark.parametrize("kind", [PLAIN, TXN])
+def test_replies_of_numbers_take_room_in_sessions(stage, kind):
+    stage.apply(jobs_group(JobLimits(False, (), 0, 0, 4 * SPARE)))
+    code = b"redis.call('INCR', 'n') local t = {} for i = 1, 10000 do t[i] = 2 ^ 62 end return t"
+    data = encode_commands([[b"EVAL", code, b"0"]])
+    results = stage.apply(*(Group(kind, 0, 1, data, run=SessionRequest(item, 1, 0)) for item in stage.open(12)))
+    assert [reply.endswith(b"try again\r\n") for reply, _ in results] == [False] * 9 + [True] * 3
+    assert stage.do("GET n") == [b"9"]

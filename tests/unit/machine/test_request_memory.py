@@ -13,7 +13,7 @@ from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest
 from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.machine.sessions import IDLE_MS
 from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
-from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import V10
 from tests.unit.commands.json_nodes import to_argv
@@ -275,3 +275,23 @@ def test_a_read_of_the_past_has_the_same_budget():
     node = limited("HISTORY.KEEP k", ["RPUSH", "k", *range(900)])
     read = ["HISTORY.AT", "INDEX", node.machine.index, "SORT_RO", "k", *["GET", "#"] * 100]
     assert error_of(node.read(read)).startswith("OOM this request")
+
+
+TEXTS = ["{ok = v}", "{{ok = v}}", "{err = v}", "error(v)", "{verbatim_string = {format = 'txt', string = v}}"]
+
+
+@pytest.mark.parametrize("result", TEXTS)
+def test_any_text_that_scripts_return_counts_for_their_transaction(result):
+    node, command = limited(), script(f"local v = ('x'):rep(2000) return {result}")
+    assert error_of(node.apply("SET k v", *[command] * 100, kind=TXN)).startswith("EXECABORT")
+    assert node.read("KEYS *") == []
+    replies, unlimited = (item.apply(*[command] * 10, kind=TXN) for item in (node, Node()))
+    assert [encode(replies, proto) for proto in (2, 3)] == [encode(unlimited, proto) for proto in (2, 3)]
+
+
+@pytest.mark.parametrize("result", TEXTS[:4])
+def test_a_script_whose_text_is_too_long_to_decode_is_rolled_back(result):
+    node = limited()
+    reply = node.write(script(f"redis.call('SET', 'k', 1) local v = ('\\255'):rep(10000) return {result}"))
+    assert error_of(reply).startswith("OOM")
+    assert node.read("KEYS *") == []
