@@ -69,7 +69,7 @@ from raftkv.machine.modes import make_eventual
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.plugins import PLUGINS, Plugins
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
-from raftkv.machine.results import SMALL_RESULT_BYTES, PerRequestResults, Requester, are_logged_as
+from raftkv.machine.results import CUT_SHARE, SMALL_RESULT_BYTES, PerRequestResults, Requester, are_logged_as
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner, reply_too_large
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import (
@@ -137,8 +137,8 @@ def _noop() -> None:
 
 @versioned
 def _pipeline_cut(_context: Context, sent_max: int) -> int:
-    """Return the size of the replies at which a pipeline stops, which leaves most of the room for the last one."""
-    return sent_max // 16 + 1
+    """Return the size of the replies at which a pipeline stops."""
+    return sent_max // CUT_SHARE + 1
 
 
 def _as_temporary(error: CommandError, room: int) -> CommandError:

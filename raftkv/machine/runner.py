@@ -28,6 +28,7 @@ from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.results import (
     ERROR_LENGTH_MAX,
     NOT_RUN,
+    REPLY_TOO_LARGE,
     SMALL_RESULT_BYTES,
     EncodedReplies,
     Requester,
@@ -540,10 +541,12 @@ class Runner:
                     errors += failed
                     if cut and failed and length <= ERROR_LENGTH_MAX:  # its wording may differ between releases
                         cut, room = cut + length, room + length
+                    if cut and size > room:  # the other replies may be for other clients
+                        encoded = REPLY_TOO_LARGE
                 parts.append(encoded)
         if at != len(raw):
             raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")
-        if size > room:  # the replies are discarded: joining 250 MB could stall the leader into an election
+        if size > room and not cut:  # joining 250 MB could stall the leader into an election
             return EncodedReplies(b"", size, misses, errors)
         return new_replies((b"".join(parts), size, misses, errors))
 

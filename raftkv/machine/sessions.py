@@ -32,6 +32,8 @@ SESSIONS_MAX: Final = 65_536
 """The maximum number of sessions. Opening another evicts the least recently used."""
 REPLIES_MAX: Final = 1024
 """The maximum number of unacknowledged replies per session. Further requests are refused."""
+ANONYMOUS: Final = b"\0" * 16
+"""The placeholder ID of every session in eventual databases. They do not deduplicate, so a retry may be applied twice."""
 SHORT_REPLY_BYTES: Final = 512
 MEDIUM_REPLY_BYTES: Final = 128 * 1024
 """The upper ends of the two sizes."""

@@ -37,7 +37,7 @@ from raftkv.server.client_state.resolved import (
 )
 from raftkv.server.client_state.session_batch import SessionBatch
 from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBatch
-from raftkv.server.client_state.spool import PATIENCE_S, POLL_S
+from raftkv.server.client_state.spool import PATIENCE_S, POLL_S, unreadable_error
 
 __all__ = [
     "CHANNEL",
@@ -82,5 +82,6 @@ __all__ = [
     "slot_of_reply",
     "slot_of_result",
     "succeeded",
+    "unreadable_error",
     "unreadable_response",
 ]

@@ -122,7 +122,7 @@ class ReplySpool:
             return result if fits else DeferredResult(lambda _request, _complete: None)
         if fits and size <= SOCKET_BYTES:
             return result
-        load = [result].pop if fits else self._store(result, 2 if request is None else request.proto)
+        load = [result].pop if fits else self.store(result, 2 if request is None else request.proto)
         return DeferredResult(partial(self._submit, on_sent, load, size, is_stored=not fits))
 
     def _begin_iteration(self) -> None:
@@ -132,7 +132,7 @@ class ReplySpool:
     def _end_iteration(self) -> None:
         self._produced_bytes = self._delivered_bytes = 0
 
-    def _store(self, result: object, proto: int) -> Callable[[], Any]:
+    def store(self, result: object, proto: int) -> Callable[[], Any]:
         """Move a result out of memory, and return the function that gets it back or raises OSError."""
         try:
             return self._open_file().store(result, proto)
@@ -163,7 +163,7 @@ class ReplySpool:
             try:
                 result = load()
             except OSError as error:
-                request.fail(_lost(error))
+                request.fail(unreadable_error(error))
                 return
             for client in request.clients:
                 if client.recipient is not None:
@@ -174,16 +174,16 @@ class ReplySpool:
         if (not self._waiting or size * _OVERTAKING_SHARE <= self._memory.window) and self._admits(size):
             deliver()
         else:
-            load = load if is_stored else self._store(load(), request.proto)
+            load = load if is_stored else self.store(load(), request.proto)
             self._waiting.append((size, deliver))
             self._poll_later()
 
-    def when_room(self, action: Callable[[], None]) -> None:
-        """Call ``action``, which leads to more large replies, once the client buffers have room."""
-        if self._admits(0):
+    def when_room(self, action: Callable[[], None], size: int = 0) -> None:
+        """Call ``action``, which leads to more large replies, once the client buffers have room for ``size`` bytes."""
+        if self._admits(size):
             action()
         else:
-            self._waiting.append((0, action))
+            self._waiting.append((size, action))
             self._poll_later()
 
     def protect(self, recipient: Recipient, on_sent: Callable[[], None] = ignore) -> None:
@@ -252,7 +252,7 @@ def _fail(reason: str) -> None:
     raise OSError(reason)
 
 
-def _lost(error: OSError) -> UnknownOutcomeError:
+def unreadable_error(error: OSError) -> UnknownOutcomeError:
     return UnknownOutcomeError(
         f"the commands were applied, but neither RAM nor disk could hold their replies ({error}); free some disk space, "
         "or request less data at once"

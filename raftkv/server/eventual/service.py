@@ -38,7 +38,8 @@ from raftkv.fast.plain import Lane
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, commands_in
 from raftkv.machine.machine import StateMachine, reply_bytes
 from raftkv.machine.modes import modes_group
-from raftkv.machine.results import SMALL_RESULT_BYTES, PerRequestResults, RowResults
+from raftkv.machine.results import CUT_SHARE, SMALL_RESULT_BYTES, PerRequestResults, RowResults
+from raftkv.machine.sessions import ANONYMOUS
 from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
@@ -57,8 +58,6 @@ LOG_WRITE_FAILED: Final = (
     "the log of eventual databases cannot be written; other members may have the command's changes"
 )
 HANDOFF_POLL_S: Final = 0.005
-ANONYMOUS: Final = b"\0" * 16
-"""The placeholder ID of every session. Eventual databases do not deduplicate, so a retry may be applied twice."""
 STAGES: Final[dict[Stage, str]] = {
     "present": "a member has caught up with eventual databases",
     "awaited": "a member is absent; expired keys and tombstones are kept for it",
@@ -493,7 +492,7 @@ class EventualDatabases:
         try:
             if check is not None:
                 check()
-            reply = self._reply_to(request.group)
+            reply = self._reply_to(request.group, request.max_reply_bytes)
         except RaftKVError as error:
             request.fail(error)
             return
@@ -505,11 +504,13 @@ class EventualDatabases:
             return self.runner.defer(reply, size, request)
         return reply
 
-    def _reply_to(self, group: Group) -> Any:
+    def _reply_to(self, group: Group, room: int) -> Any:
         if group.kind == OPEN:
             return ANONYMOUS.hex()
         if group.kind not in (PLAIN, TXN) or group.watches:
             raise CommandError("WATCH needs consensus, and this database is eventual; use a linearizable database")
+        if group.kind == PLAIN and group.numbers:
+            return self._execute(group.database, partial(self._run_pipeline, group, room), writes=True)
         commands = commands_in(group)
         if group.kind == PLAIN:
             run = partial(self.runner.growth.run_atomically, commands=commands, run=self.runner.run)
@@ -521,6 +522,12 @@ class EventualDatabases:
             if isinstance(reply, RaftKVError):
                 raise reply
         return reply if group.run is None else (encode(reply, 2), encode(reply, 3))
+
+    def _run_pipeline(self, group: Group, room: int, context: Context) -> tuple[bytes, bytes]:
+        """Run the batch of a proxy's clients until its replies are large."""
+        cut = room // CUT_SHARE + 1
+        replies = self.runner.run_encoded(context, group.data, group.commands, group.numbers[0], room, cut=cut).replies
+        return replies, replies
 
     # ------------------------------------------------------------ the log
     def _queue_records(self, records: list[bytes]) -> None:

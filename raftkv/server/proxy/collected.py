@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from raftkv.errors import BusyError
-from raftkv.server.client_state import SMALL_BYTES
+import asyncio
+from collections.abc import Callable, Sequence
+
+from raftkv.fast import split_replies
+from raftkv.machine.results import ERROR_LENGTH_MAX
+from raftkv.protocol.encoder import encode
+from raftkv.server.client_state import SMALL_BYTES, unreadable_error
 from raftkv.server.connections import ConnectionHost
 
 
@@ -11,7 +16,7 @@ class CollectedReplies:
     """Together they may take half of ``maxmemory_clients``. A request that is the only large one may take more."""
 
     def __init__(self, node: ConnectionHost) -> None:
-        self._node, self._memory = node, node.clients.memory
+        self._node, self._memory, self.spool = node, node.clients.memory, node.clients.spool
         self._sizes: dict[object, int] = {}
         self._total = 0
 
@@ -32,8 +37,59 @@ class CollectedReplies:
         self._total -= self._sizes.pop(request, 0)
 
 
-def no_room_error() -> BusyError:
-    return BusyError(
-        "the replies that the proxy is collecting fill its memory, so this command had no effect; try again, or raise "
-        "maxmemory_clients"
-    )
+class Replies:
+    """The replies to one client's commands. Those that must wait, and do not fit in memory, go to temporary files."""
+
+    __slots__ = ("_collected", "_files", "_resident", "_stored_bytes", "items", "size")
+
+    def __init__(self, collected: CollectedReplies, count: int) -> None:
+        self._collected = collected
+        self.items = [b""] * count
+        """Empty for a reply that is missing or in a file. Short errors, and so all redirects, stay here."""
+        self.size = self._stored_bytes = 0
+        self._resident: set[int] = set()
+        self._files: list[tuple[list[int], Callable[[], bytes]]] = []
+
+    @property
+    def is_in_memory(self) -> bool:
+        return not self._files
+
+    def put(self, indexes: Sequence[int], replies: Sequence[bytes]) -> None:
+        self._resident.update(indexes)
+        for at, reply in zip(indexes, replies, strict=True):
+            self.size += len(reply) - len(self.items[at])
+            self.items[at] = reply
+
+    def hold(self) -> None:
+        """Prepare to wait for further replies."""
+        if self._collected.hold(self, self.size - self._stored_bytes):
+            return
+        items = self.items
+        moved = [at for at in self._resident if len(items[at]) > ERROR_LENGTH_MAX or not items[at].startswith(b"-")]
+        if data := b"".join([items[at] for at in moved]):
+            self._files.append((moved, self._collected.spool.store(data, 2)))
+        for at in moved:
+            items[at] = b""
+        self._stored_bytes += len(data)
+        self._resident.clear()
+        self.close()
+
+    async def take(self) -> list[bytes]:
+        """Return all replies, once the client buffers have room for those in files."""
+        if self._files:
+            self.hold()
+            has_room = asyncio.Event()
+            self._collected.spool.when_room(has_room.set, self.size)
+            await has_room.wait()
+        while self._files:
+            indexes, load = self._files.pop()
+            try:
+                self.put(indexes, split_replies(load(), [1] * len(indexes)) or ())
+            except OSError as error:
+                self.put(indexes, [encode(unreadable_error(error), 2)] * len(indexes))
+        items, self.items = self.items, []
+        return items
+
+    def close(self) -> None:
+        """Stop counting the replies."""
+        self._collected.release(self)

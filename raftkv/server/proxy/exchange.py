@@ -8,9 +8,11 @@ A write has no session, and is never sent twice, if it is
 
 * a client's write for this node's own shard, where it is as safe as that of any client of this node, unless
   it shares a batch whose replies may be large: only a session's pipeline stops before they are too large to deliver,
-* for an eventual database, or for a shard below cluster version 10,
+* for an eventual database, where such a batch has only the placeholder of a session,
+* for a shard below cluster version 10,
 * not a data command, or
 * *declined*: the shard would reject one of the commands before it logs them. Without a session, each gets its own reply.
+  A declined batch is sent again for each client separately.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ class Exchange(Delivery):
         "_count",
         "_data",
         "_failures",
+        "_head",
         "_needs_session",
         "_pool",
         "_session",
@@ -74,10 +77,11 @@ class Exchange(Delivery):
         count: int,
         *,
         writes: bool,
+        head: bytes = b"",
     ) -> None:
-        """``data`` holds ``count`` commands. Without ``sessions``, writes are sent only once."""
+        """``data`` holds ``count`` commands. Without ``sessions``, writes are sent only once, after ``head``."""
         self._pool, self._sessions, self._shard, self.sender = pool, sessions, shard, sender
-        self._data, self._count, self._writes = data, count, writes
+        self._data, self._count, self._writes, self._head = data, count, writes, head
         self._needs_session = sessions is not None
         self._session: Session | None = None
         self._began = pool.node.now
@@ -139,7 +143,7 @@ class Exchange(Delivery):
 
     def _send(self, upstream: Upstream, ended: Callable[[], None]) -> None:
         session = self._session
-        head = b"" if session is None else session_head(session.identity, session.sequence, len(self._data))
+        head = self._head if session is None else session_head(session.identity, session.sequence, len(self._data))
         self.upstream, upstream.is_patient = upstream, self.is_patient
         upstream.is_repeatable = self._failures < READ_ATTEMPTS - 1 if not self._writes else session is not None
         upstream.send(self.sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
@@ -179,6 +183,9 @@ class Exchange(Delivery):
             self._pool.avoid(upstream.node_id)
         is_repeatable = upstream.is_repeatable
         self._pool.release(upstream)
+        if self._head and error.definite:
+            self._end(NOT_RUN * self._count, None)
+            return
         if not is_repeatable:
             self._end(replies if cause else b"", error)
             return
@@ -186,6 +193,8 @@ class Exchange(Delivery):
         match self.after(failure):
             case Next.RESEND:
                 self._retry_or_end(error)
+            case Next.START_ANEW if failure is Failure.DECLINED and self.sender.context.shared:
+                self._end(NOT_RUN * self._count, None)
             case Next.START_ANEW if failure is Failure.DECLINED:
                 self._release_session(0)
                 self._needs_session = False

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
 from functools import cache, partial
 from itertools import groupby, islice
 from typing import Final
@@ -32,8 +33,8 @@ from raftkv.server.client_state import (
     SharedBatch,
     resolve,
 )
-from raftkv.server.connections import returns_data, transact
-from raftkv.server.proxy.collected import no_room_error
+from raftkv.server.connections import transact
+from raftkv.server.proxy.collected import CollectedReplies, Replies
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange, lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
@@ -102,10 +103,6 @@ class Scatter:
             self._start_rows()
             return
         if router.is_eventual(sender.context.db):
-            if self._writes and len(request.rows) > 1 and router.node.clients.memory.is_scarce and returns_data(raw):
-                for row in request.split():  # without a session, nothing would stop the batch at large replies
-                    Scatter(router, sender, row, self._done, writes=True).start()
-                return
             found = bytes(2 * request.count), [(EVENTUAL_SHARD, raw, request.count)]
         self._order, self._parts = found
         self._missing = len(self._parts)
@@ -121,16 +118,16 @@ class Scatter:
         """Handle a request with a command whose keys only its declaration can find, or are not in one slot, or with a script
         that must be copied first.
         """
-        router, request = self._router, self._request
+        router, request, alone = self._router, self._request, self._sender.but(shared=False)
         if not isinstance(request, SharedBatch):
-            self._finish_later(request, run_parsed(router, self._sender, request.commands, request.client))
+            self._finish_later(request, run_parsed(router, alone, request.commands, request.client))
             return
         plain = []
         for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
             if split_by_shard(raw, size, router.owners, key_positions()) and router.scripts.are_shared(raw):
                 plain.append(at)
             else:
-                self._finish_later(row, run_parsed(router, self._sender, row.commands, row.client))
+                self._finish_later(row, run_parsed(router, alone, row.commands, row.client))
         if plain:  # they keep the benefit of their batch
             Scatter(router, self._sender, request.select(plain), self._done, writes=self._writes).start()
 
@@ -138,32 +135,26 @@ class Scatter:
         if exchange.outcome is None:
             self._router.spawn(self._continue(index, exchange))
             return
-        replies, error = exchange.outcome
-        if (size := self._held_bytes + len(replies)) > SMALL_BYTES and (refusal := self._hold(index, size)):
-            replies, error = b"", refusal
+        (replies, error), collected, fits = exchange.outcome, self._router.collected, True
+        if (size := self._held_bytes + len(replies)) > SMALL_BYTES:
+            collected.release(self)
+            if collected.is_too_large(size) and not (self._writes and self._sender.context.shared):
+                replies, error = b"", lost(self._parts[index][0], TOO_LARGE, writes=self._writes)
+            fits = self._missing == 1 or collected.hold(self, size)
         self._held_bytes += len(replies)
         if error is not None:
             self._errors[index] = error
-        self._store(index, replies)
-
-    def _hold(self, index: int, size: int) -> RaftKVError | None:
-        """Count the replies so far, or return the error that takes the place of those that have just arrived."""
-        collected, is_last = self._router.collected, self._missing == 1
-        if is_last:
-            collected.release(self)
-        if collected.is_too_large(size) and not (self._writes and self._sender.context.shared):
-            return lost(self._parts[index][0], TOO_LARGE, writes=self._writes)
-        return None if is_last or collected.hold(self, size) or self._writes else no_room_error()
+        self._store(index, replies, fits=fits)
 
     async def _continue(self, index: int, exchange: Exchange) -> None:
         await exchange.run()
         self._answered(index, exchange)
 
-    def _store(self, index: int, replies: bytes) -> None:
+    def _store(self, index: int, replies: bytes, *, fits: bool) -> None:
         answers = self._answers
         answers[index] = replies
         self._missing -= 1
-        if self._errors or self._rows is not None or MOVED in replies or NOT_RUN in replies:
+        if not fits or self._errors or self._rows is not None or MOVED in replies or NOT_RUN in replies:
             self._continue_rows()
         elif not self._missing:
             if self._timer is not None:
@@ -177,19 +168,24 @@ class Scatter:
     @contain("reply")
     def _continue_rows(self) -> None:
         """Finish the rows whose shards have all answered."""
+        collected = self._router.collected
+        collected.release(self)
         if self._rows is None:
             if self._timer is not None:
                 self._timer.cancel()
             order = iter(array("H", self._order))
-            self._rows = [_Row(row, [*islice(order, row.count)]) for row in self._request.split()]
+            self._rows = [_Row(row, [*islice(order, row.count)], collected) for row in self._request.split()]
         for index, data in enumerate(self._answers):
             if data is not None:
                 self._answers[index] = None
                 self._distribute(self._rows, index, data)
         ready = [row for row in self._rows if not row.awaited]
         self._rows = [row for row in self._rows if row.awaited]
+        for row in self._rows:
+            row.replies.hold()
         failed = []
         for row in ready:
+            row.replies.close()
             if self._may_succeed_alone(row):
                 failed.append(row.request)
             else:
@@ -201,7 +197,8 @@ class Scatter:
         """Return whether a read may have failed only because of the size of the other replies in its batch."""
         if self._writes or not self._sender.context.shared:
             return False
-        return any(isinstance(error, BusyError) and encode(error, 2) in row.replies for error in self._errors.values())
+        replies = row.replies.items
+        return any(isinstance(error, BusyError) and encode(error, 2) in replies for error in self._errors.values())
 
     async def _repeat_alone(self, requests: list[PendingRequest]) -> None:
         loop, sender = asyncio.get_running_loop(), self._sender.but(shared=False)
@@ -217,9 +214,10 @@ class Scatter:
             row.fill(index, replies)
 
     def _finish_row(self, row: _Row) -> None:
-        router, request, replies = self._router, row.request, row.replies
-        if NOT_RUN in replies or any(reply.startswith(MOVED) for reply in replies):
-            self._finish_later(request, router.follow(self._sender, request.commands, replies, writes=self._writes))
+        router, request, replies = self._router, row.request, row.replies.items
+        if not row.replies.is_in_memory or NOT_RUN in replies or any(reply.startswith(MOVED) for reply in replies):
+            sender = self._sender.but(shared=False)
+            self._finish_later(request, router.follow(sender, request.commands, row.replies, writes=self._writes))
         else:
             request.complete_raw(b"".join(replies))
             self._done()
@@ -245,19 +243,18 @@ class _Row:
 
     __slots__ = ("_parts", "awaited", "replies", "request")
 
-    def __init__(self, request: PendingRequest, parts: list[int]) -> None:
+    def __init__(self, request: PendingRequest, parts: list[int], collected: CollectedReplies) -> None:
         self.request = request
         self._parts = parts
         self.awaited = set(parts)
-        self.replies = [b""] * len(parts)
+        self.replies = Replies(collected, len(parts))
 
     def fill(self, part: int, replies: Iterator[bytes]) -> None:
         """Take this row's share from the replies of a part."""
         if part in self.awaited:
             self.awaited.remove(part)
-            for at, own in enumerate(self._parts):
-                if own == part:
-                    self.replies[at] = next(replies)
+            indexes = [at for at, own in enumerate(self._parts) if own == part]
+            self.replies.put(indexes, [*islice(replies, len(indexes))])
 
 
 async def run_parsed(router: Router, sender: Sender, commands: list[Argv], client: Client | None = None) -> list[bytes]:
@@ -267,19 +264,15 @@ async def run_parsed(router: Router, sender: Sender, commands: list[Argv], clien
     if not (eventual := router.is_eventual(sender.context.db)):
         await router.scripts.share(commands)
     steps = [_Step(argv, eventual=eventual) for argv in commands]
-    replies: list[bytes] = []
-    request, size = object(), 0
-    try:
+    at = 0
+    with closing(Replies(router.collected, len(steps))) as replies:
         for same in _in_turns(steps):
-            if not router.collected.hold(request, size):
-                return replies + [encode(no_room_error(), 2)] * (len(steps) - len(replies))
-            replies += await _run_steps(router, sender, same, client)
-            size += sum(map(len, replies[-len(same) :]))
-            if size > router.node.settings.client_output_buffer_limit:
+            replies.hold()
+            replies.put(range(at, at + len(same)), await _run_steps(router, sender, same, client))
+            at += len(same)
+            if replies.size > router.node.settings.client_output_buffer_limit:
                 break  # completing the request disconnects its client
-    finally:
-        router.collected.release(request)
-    return replies
+        return await replies.take()
 
 
 def _in_turns(steps: list[_Step]) -> Iterator[list[_Step]]:

@@ -60,7 +60,7 @@ class Pool:
         while idle:
             upstream = idle.pop()
             if not upstream.transport.is_closing():
-                upstream.since = self.node.now
+                upstream.since, upstream.bytes_max = self.node.now, self.node.settings.client_output_buffer_limit
                 return upstream
         return None
 

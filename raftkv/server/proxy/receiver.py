@@ -13,7 +13,7 @@ from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVErro
 from raftkv.fast.plain import READ, WRITE
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
 from raftkv.machine.components import control_group
-from raftkv.machine.sessions import CLOSE, RENEW, SESSIONS, SessionError
+from raftkv.machine.sessions import ANONYMOUS, CLOSE, RENEW, SESSIONS, SessionError
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
@@ -232,7 +232,10 @@ class UpstreamReceiver(Dispatcher):
         client, error = self.client, self._admit(resolved)
         if error is not None and not (error.code == "NOSPACE" and self.node.machine.sessions.has_reply(run)):
             return False
-        return not client.eventual and (client.transaction is not None or may_be_in_session(resolved.command))
+        return self._suits_database(run) and (client.transaction is not None or may_be_in_session(resolved.command))
+
+    def _suits_database(self, run: SessionRequest) -> bool:
+        return self.client.eventual == (run.session == ANONYMOUS)
 
     def _decline(self) -> None:
         self._request = None
@@ -241,7 +244,7 @@ class UpstreamReceiver(Dispatcher):
 
     def _submit(self, kind: int, request: PendingPipeline) -> None:
         run, self._request = self._request, None
-        if run is not None and self.client.eventual:
+        if run is not None and not self._suits_database(run):
             self._decline()
         else:
             super()._submit(kind, request if run is None or kind == READ else SessionPipeline(request, run))

@@ -10,7 +10,7 @@ import asyncio
 from array import array
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from functools import partial
+from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from raftkv.access.scripts import unwrap_script
@@ -18,14 +18,15 @@ from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
 from raftkv.fast import advance_replies, split_replies
 from raftkv.machine.results import NOT_RUN
+from raftkv.machine.sessions import ANONYMOUS
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.routing.retries import Attempts
 from raftkv.routing.slots import owner_table, parse_redirect
 from raftkv.server.client_state import ResolvedCommand, resolve
 from raftkv.server.connections import ConnectionHost, returns_data
-from raftkv.server.proxy.collected import CollectedReplies
-from raftkv.server.proxy.context import UPKEEP, Sender, may_be_in_session
+from raftkv.server.proxy.collected import CollectedReplies, Replies
+from raftkv.server.proxy.context import UPKEEP, Sender, may_be_in_session, session_head
 from raftkv.server.proxy.exchange import Exchange
 from raftkv.server.proxy.pool import Pool, Serve
 from raftkv.server.proxy.scripts import SharedScripts
@@ -152,14 +153,14 @@ class Router:
         self, shard: int, sender: Sender, data: bytes, count: int, *, writes: bool, once: bool = False
     ) -> Exchange:
         """Return an exchange, which has a session if it needs one. With ``once``, it must do without."""
-        in_session = (
-            writes
-            and not once
-            and (shard != self.home or sender.context.unrestricted or (sender.context.shared and returns_data(data)))
-            and self.sessions.are_supported(shard)
-            and not self.is_eventual(sender.context.db)
-        )
-        return Exchange(self.pool, self.sessions if in_session else None, shard, sender, data, count, writes=writes)
+        context, sessions, head = sender.context, None, b""
+        if writes and not once:
+            if self.is_eventual(context.db):
+                if context.shared and returns_data(data):
+                    head = session_head(ANONYMOUS, 1, len(data))
+            elif shard != self.home or context.unrestricted or (context.shared and returns_data(data)):
+                sessions = self.sessions if self.sessions.are_supported(shard) else None
+        return Exchange(self.pool, sessions, shard, sender, data, count, writes=writes, head=head)
 
     async def _do_upkeep(self, shard: int, sender: Sender) -> bytes:
         if shard not in self.shards():
@@ -172,43 +173,41 @@ class Router:
         self, sender: Sender, commands: list[Argv], slots: list[int | None], *, writes: bool, patient: bool = False
     ) -> list[bytes]:
         """Run each command on the owner of its slot. The commands of one slot keep their order."""
-        replies = [b""] * len(commands)
         shards = {at: self.owner(sender.context.db, slot) for at, slot in enumerate(slots)}
-        await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
-        return await self.follow(sender, commands, replies, writes=writes, patient=patient)
+        with closing(Replies(self.collected, len(commands))) as replies:
+            await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
+            return await self.follow(sender, commands, replies, writes=writes, patient=patient)
 
     async def follow(
-        self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool = False
+        self, sender: Sender, commands: list[Argv], replies: Replies, *, writes: bool, patient: bool = False
     ) -> list[bytes]:
-        """Run the commands whose reply is MOVED or NOT_RUN, and return the final replies."""
-        request, redirect = object(), partial(self._redirect, sender, commands, writes=writes, patient=patient)
-        try:
-            while NOT_RUN in (replies := await redirect(replies)):
-                size = sum(map(len, replies))
-                if size > self.node.settings.client_output_buffer_limit or not self.collected.hold(request, size):
-                    break
-                rest = [at for at, reply in enumerate(replies) if reply == NOT_RUN]
+        """Run one client's commands whose reply is MOVED or NOT_RUN, and return the final replies."""
+        items = replies.items
+        with closing(replies):
+            await self._redirect(sender, commands, replies, writes=writes, patient=patient)
+            while NOT_RUN in items and replies.size <= self.node.settings.client_output_buffer_limit:
+                rest = [at for at, reply in enumerate(items) if reply == NOT_RUN]
                 shards = {at: self.owner(sender.context.db, _slot_of(commands[at])) for at in rest}
                 await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
-                if all(replies[at] == NOT_RUN for at in rest):  # a script of an earlier release may return this
+                await self._redirect(sender, commands, replies, writes=writes, patient=patient)
+                if all(items[at] == NOT_RUN for at in rest):  # a script of an earlier release may return this
                     break
-        finally:
-            self.collected.release(request)
-        return replies
+            return await replies.take()
 
     async def _redirect(
-        self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool
-    ) -> list[bytes]:
+        self, sender: Sender, commands: list[Argv], replies: Replies, *, writes: bool, patient: bool
+    ) -> None:
         """Run the commands whose reply is MOVED where it says."""
-        if not (shards := self._redirected(replies)):
-            return replies
+        if not (shards := self._redirected(replies.items)):
+            return
         async for _ in (attempts := self.attempts()):
             await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
-            asked, shards = shards, self._redirected(replies)
+            asked, shards = shards, self._redirected(replies.items)
             if not shards:
-                return replies
+                return
             attempts.has_turn = shards.items() <= asked.items()
-        return [encode(BusyError(STILL_MOVING), 2) if reply.startswith(MOVED) else reply for reply in replies]
+        moved = [at for at, reply in enumerate(replies.items) if reply.startswith(MOVED)]
+        replies.put(moved, [encode(BusyError(STILL_MOVING), 2)] * len(moved))
 
     async def at_owner(self, db: int, slot: int | None, send: Callable[[int], Awaitable[bytes | None]]) -> bytes:
         """Call ``send`` with the owner of a slot until its reply is neither None nor MOVED. Raises RaftKVError."""
@@ -235,7 +234,7 @@ class Router:
         sender: Sender,
         commands: list[Argv],
         shards: dict[int, int],
-        replies: list[bytes],
+        replies: Replies,
         *,
         writes: bool,
         patient: bool,
@@ -245,15 +244,18 @@ class Router:
         for at, shard in shards.items():
             parts[shard].append(at)
 
-        async def run_part(shard: int, indexes: list[int]) -> None:
-            found = await self.ask(shard, sender, [commands[at] for at in indexes], writes=writes, patient=patient)
-            for at, reply in zip(indexes, found, strict=True):
-                replies[at] = reply
+        async def run_part(shard: int) -> None:
+            own = [commands[at] for at in parts[shard]]
+            replies.put(parts[shard], await self.ask(shard, sender, own, writes=writes, patient=patient))
+            del parts[shard]
+            if parts:
+                replies.hold()
 
+        replies.hold()
         if len(parts) == 1:
-            await run_part(*parts.popitem())
+            await run_part(*parts)
         else:
-            await asyncio.gather(*(run_part(*part) for part in parts.items()))
+            await asyncio.gather(*map(run_part, parts))
 
 
 def _is_logged(argv: Argv) -> bool:

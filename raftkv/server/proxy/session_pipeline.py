@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.fast import split_replies
 from raftkv.machine.batch import PLAIN, SessionRequest, new_group
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
@@ -13,7 +14,7 @@ from raftkv.server.connections import PendingPipeline
 from raftkv.server.proxy.context import encode_failure
 
 _TOO_LARGE: Final = encode(
-    UnknownOutcomeError("the commands were applied, but their replies are above client_output_buffer_limit"), 2
+    UnknownOutcomeError("the command was applied, but the replies are above client_output_buffer_limit"), 2
 )
 
 
@@ -37,5 +38,15 @@ class SessionPipeline(PendingPipeline):
         encoded = result[self.client.proto - 2] if type(result) is tuple else bytes(result)
         output.node.account.record_requests((self,), self._started)
         if len(encoded) > output.max_reply_bytes:  # a disconnect would only make the proxy ask again
-            encoded = _TOO_LARGE * self.count
+            encoded = _without_largest(encoded, self.count, output.max_reply_bytes)
         super().complete([self.with_errors(encoded)])
+
+
+def _without_largest(encoded: bytes, count: int, room: int) -> bytes:
+    """Replace the largest replies by errors until the rest fit, as those may be for other clients."""
+    replies, excess = split_replies(encoded, [1] * count) or [], len(encoded) - room
+    for at in sorted(range(count), key=lambda at: -len(replies[at])):
+        if excess > 0:
+            excess -= len(replies[at]) - len(_TOO_LARGE)
+            replies[at] = _TOO_LARGE
+    return b"".join(replies)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import cache, partial
-from itertools import chain
+from itertools import chain, starmap
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv, Command, all_commands
@@ -23,7 +23,7 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
 from raftkv.rules import rules_of, versioned
 from raftkv.server.connections import transact
-from raftkv.server.proxy.collected import no_room_error
+from raftkv.server.proxy.collected import Replies
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
@@ -88,21 +88,19 @@ async def _ask_all(
     router: Router, sender: Sender, argv: Argv, shards: list[int], *, patient: bool = False
 ) -> list[Any]:
     """Run a read on several shards at once, and return their decoded RESP3 replies. Raises an error reply."""
-    request, found = object(), dict[int, bytes]()
+    replies, missing = Replies(router.collected, len(shards)), {*shards}
 
-    async def ask(shard: int) -> None:
-        (found[shard],) = await router.ask(shard, sender.but(proto=3), [argv], writes=False, patient=patient)
-        if router.collected.is_too_large(size := sum(map(len, found.values()))):
-            found[shard] = encode(lost(shard, TOO_LARGE, writes=False), 2)
-        elif len(found) < len(shards) and not router.collected.hold(request, size):
-            found[shard] = encode(no_room_error(), 2)
+    async def ask(at: int, shard: int) -> None:
+        replies.put([at], await router.ask(shard, sender.but(proto=3), [argv], writes=False, patient=patient))
+        missing.discard(shard)
+        if router.collected.is_too_large(replies.size):
+            replies.put([at], [encode(lost(shard, TOO_LARGE, writes=False), 2)])
+        if missing:
+            replies.hold()
 
-    try:
-        await asyncio.gather(*map(ask, shards))
-        return [decode(found.pop(shard)) for shard in shards]
-    finally:
-        router.collected.release(request)
-        found.clear()  # the traceback of an error would keep them
+    with closing(replies):
+        await asyncio.gather(*starmap(ask, enumerate(shards)))
+        return [*map(decode, await replies.take())]
 
 
 def _covers_each_slot_once(ranges: Iterable[list[int]]) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import writes_all_shards
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import SESSIONS_FULL, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
@@ -28,6 +28,7 @@ from raftkv.store.slots import key_slot
 
 _PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBLISH", "SPUBLISH"})
 """The server commands that mean the same on any shard, and so may share a transaction with keys."""
+_SESSIONS_FULL: Final = f"{SESSIONS_FULL}\r\n".encode()
 
 
 def _slots_in(queue: list[ResolvedCommand]) -> set[int]:
@@ -165,7 +166,11 @@ class _Prepared:
         async def send(shard: int) -> bytes:
             return _outcome(await self._router.ask(shard, sender.but(multi=True), commands, writes=self._writes))
 
-        return await self._router.at_owner(sender.context.db, self._slot, send)
+        async for _ in self._router.attempts():
+            reply = await self._router.at_owner(sender.context.db, self._slot, send)
+            if not (reply.startswith(b"-EXECABORT ") and reply.endswith(_SESSIONS_FULL)):
+                break
+        return reply
 
     async def _run_watched(self, sender: Sender, commands: list[Argv]) -> bytes:
         router, upstream, aborted = self._router, self._upstream, encode(NIL_ARRAY, sender.context.proto)

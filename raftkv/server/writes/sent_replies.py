@@ -8,7 +8,7 @@ from typing import Final
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.components import control_group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.sessions import MEDIUM_REPLY_BYTES, SENT, SESSIONS
+from raftkv.machine.sessions import ANONYMOUS, MEDIUM_REPLY_BYTES, SENT, SESSIONS
 from raftkv.server.client_state import PendingGroup, PendingRequest
 
 REPORT_SHARE: Final = 64
@@ -25,7 +25,7 @@ class SentReplies:
 
     def add(self, run: SessionRequest, size: int) -> None:
         """Note that the socket of a client has taken the whole reply to ``run``."""
-        if (spare := self._machine.sessions.spare_bytes) and size > MEDIUM_REPLY_BYTES:
+        if (spare := self._machine.sessions.spare_bytes) and size > MEDIUM_REPLY_BYTES and run.session != ANONYMOUS:
             self._words += run.session, b"%d" % run.sequence
             self._bytes += size
             if self._bytes * REPORT_SHARE >= spare:

@@ -67,8 +67,7 @@ def test_an_oversized_read_fails_alone(target):
             assert replies == [resources.MIB] * 4
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("target", [["--eventual", "1"]], indirect=True)
+@pytest.mark.parametrize("target", [["--eventual", "1", "--client-output-buffer-limit", "8mb"]], indirect=True)
 def test_simultaneous_large_replies_of_eventual_writes_all_arrive(target):
     value = bytes(resources.MIB)
     with ExitStack() as stack, ThreadPoolExecutor(40) as pool:
@@ -97,3 +96,45 @@ def test_simultaneous_large_pops_all_arrive(target):
             os.kill(target.pids[0], signal.SIGCONT)
             assert [*pool.map(lambda client: (client.read() == element, client.read()), clients)] == [(True, 1)] * 40
     resources.check_peaks(target, "the pops")
+
+
+@pytest.mark.parametrize("mib", [30, in_soak(25)])
+def test_an_oversized_write_takes_no_other_reply_with_it(target, mib):
+    """Without maxmemory, the output limit rises from 22 to 26 MiB, also for open upstream connections."""
+    large = b"local v = ('x'):rep(2 ^ 20) return {%b}" % b", ".join([b"v"] * mib)
+    with ExitStack() as stack:
+        clients = [stack.enter_context(target.connect()) for _ in range(5)]
+        for shard in target.cluster.shards:
+            with shard.connect(0) as connection:  # so that no budget refuses the script
+                connection.call("CONFIG", "SET", "maxmemory-policy", "noeviction", "maxmemory", "0")
+        for key in (b"{a}q", b"{b}q"):
+            for client in clients * 2:
+                client.call("RPUSH", key, "job")
+            os.kill(target.pids[0], signal.SIGSTOP)
+            for at, client in enumerate(clients):
+                client.send(encode_commands([[b"EVAL", large, b"1", key] if at == 2 else [b"LPOP", key]]))
+            os.kill(target.pids[0], signal.SIGCONT)
+            assert [client.read() for client in clients[:2] + clients[3:]] == [b"job"] * 4
+            clients[2] = stack.enter_context(target.connect())
+
+
+def test_transactions_wait_for_room_in_the_sessions(target):
+    request, expected = [["MULTI"], ["GETEX", "{a}"], ["EXEC"]], [bytes(resources.MIB)]
+    with ExitStack() as stack, ThreadPoolExecutor(60) as pool:
+        clients = [stack.enter_context(target.connect()) for _ in range(60)]
+        assert all(pool.map(lambda client: resources._send(client, request)[-1] == expected, clients))
+
+
+@pytest.mark.parametrize("last", [[], in_soak([[b"DEL", b"{a}none", b"{b}none"]])])
+def test_replies_that_wait_for_a_stalled_shard_all_arrive(target, last):
+    with ExitStack() as stack, ThreadPoolExecutor(130) as pool:
+        observer, *clients = (stack.enter_context(target.connect()) for _ in range(131))
+        commands = [[b"GETEX", b"{b}"], [b"RPUSH", b"{b}ran", b"x"], [b"INCR", b"{a}n"], *last]
+        os.kill(target.pids[1], signal.SIGSTOP)
+        for client in clients:
+            client.send(encode_commands(commands))
+            observer.call("BLPOP", "{b}ran", "0")
+        os.kill(target.pids[1], signal.SIGCONT)
+        assert all(pool.map(lambda client: client.read() == bytes(resources.MIB), clients))
+        assert sorted((client.read(), client.read()) for client in clients) == [(1, n) for n in range(1, 131)]
+    resources.check_peaks(target, "the pipelines")

@@ -21,7 +21,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import jobs_group
-from raftkv.machine.results import NOT_RUN
+from raftkv.machine.results import NOT_RUN, REPLY_TOO_LARGE
 from raftkv.machine.sessions import DROPPED_REPLY, SENT, SESSIONS
 from raftkv.protocol.encoder import encode_commands
 from raftkv.serialization import encode_msgpack
@@ -258,3 +258,13 @@ def test_replies_of_numbers_take_room_in_sessions(stage, kind):
     results = stage.apply(*(Group(kind, 0, 1, data, run=SessionRequest(item, 1, 0)) for item in stage.open(12)))
     assert [reply.endswith(b"try again\r\n") for reply, _ in results] == [False] * 9 + [True] * 3
     assert stage.do("GET n") == [b"9"]
+
+
+def test_an_oversized_reply_leaves_the_others_of_its_pipeline(stage):
+    stage.do(f"SET k {'x' * 2 * SPARE}")
+    raw, context = (
+        encode_commands([*map(words, ("STRLEN n", "GET k", "GET n"))]),
+        stage.machine.read_context(0, Random(0)),
+    )
+    result = stage.machine.runner.run_encoded(context, raw, 3, 2, SPARE, cut=SPARE // 2)
+    assert result.replies == b":0\r\n" + REPLY_TOO_LARGE + NOT_RUN
