@@ -99,8 +99,9 @@ def a_redirect_repeats_the_whole_pipeline(monkeypatch):
     follow = Router.follow
 
     def repeat_all(router, sender, commands, replies, **options):
-        moved = [reply for reply in replies if reply.startswith(MOVED)]
-        return follow(router, sender, commands, moved[:1] * len(replies) or replies, **options)
+        if moved := [reply for reply in replies.items if reply.startswith(MOVED)]:
+            replies.put(range(len(commands)), moved[:1] * len(commands))
+        return follow(router, sender, commands, replies, **options)
 
     monkeypatch.setattr(Router, "follow", repeat_all)
 
