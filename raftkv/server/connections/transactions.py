@@ -14,10 +14,12 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import split_replies
 from raftkv.fast.plain import READ
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
+from raftkv.machine.results import REPLY_TOO_LARGE
 from raftkv.machine.shards.guard import CrossSlotError, SlotError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
+from raftkv.protocol.sizes import payload_bytes
 from raftkv.replicator import Applied
 from raftkv.server.client_state import CHANNEL, SHARD, ResolvedCommand, atomic_read
 from raftkv.server.commands.transactions import exec_ as check_exec
@@ -32,6 +34,8 @@ from raftkv.store.slots import key_slot
 from raftkv.versions import LOGGED_PUBLISH
 
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
+_OBJECTS_BYTES_MAX: Final = 256
+"""Larger replies of server commands are encoded at once, since they take several times as much memory as objects."""
 
 
 def watch(connection: Connection, resolved: ResolvedCommand) -> Reply:
@@ -181,6 +185,7 @@ def merge_replies(
     not replicated and are run now.
     """
     replies: list[Reply] = []
+    room = connection.output.max_reply_bytes
     for item, is_data in zip(queue, replicated, strict=True):
         command, argv = item.command, item.argv
         if is_data:
@@ -193,6 +198,12 @@ def merge_replies(
         else:
             reply = _run_locally(connection, item)
             connection.confirm_if_muted(command, reply)
+            if room < 0:  # sending the replies will disconnect the client
+                reply = Raw(REPLY_TOO_LARGE)
+            elif size := payload_bytes(reply):
+                if isinstance(reply, list | dict) and size > _OBJECTS_BYTES_MAX:
+                    size = len(reply := Raw(encode(reply, connection.client.proto)))
+                room -= size
         replies.append(reply)
     return replies
 

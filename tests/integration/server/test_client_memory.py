@@ -107,3 +107,16 @@ def test_many_writers_wait_instead_of_failing(make_cluster):
             client.send(resp("SET", "k", bytes(30_000)))
         os.kill(cluster.pids[0], signal.SIGCONT)
         assert [client.read() for client in clients] == expected
+
+
+@pytest.mark.soak
+def test_the_replies_of_server_commands_in_a_transaction_are_bounded(make_cluster):
+    cluster = make_cluster(1, fsync="no", client_output_buffer_limit="4mb")
+    with redis.Redis(port=cluster.ports[0]) as client, cluster.connect(0, 120) as connection:
+        before = client.info("memory")["used_memory_peak"]
+        for command in (["MULTI"], *[["COMMAND", "DOCS"]] * 100, ["CONFIG", "SET", "slowlog-max-len", "7"]):
+            connection.request(*command)
+        with pytest.raises(ConnectionError):
+            connection.request("EXEC")
+        assert client.config_get("slowlog-max-len") == {"slowlog-max-len": "7"}
+        assert client.info("memory")["used_memory_peak"] < before + 30 * MIB
