@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.branches.table import Branches, BranchHeader
+from raftkv.commands.index_costs import admit_indexes
 from raftkv.commands.registry import Context
 from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.definitions import definitions_of
@@ -31,6 +32,8 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
         number = _highest_unused(ctx)
     elif (reason := _use_of(ctx, number)) is not None:
         raise CommandError(f"database {number} cannot become a branch: {reason}")
+    if indexes and ctx.db.collections is not None:
+        admit_indexes(ctx, definitions_of(ctx.db.collections))
     target = keyspace.databases[number]
     target.clear()  # it is empty, but may still be tied to a branch that it once was or had
     keyspace.use.release(number)

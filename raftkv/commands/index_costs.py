@@ -1,4 +1,4 @@
-"""What a script or a merge pays for the updates of search indexes that its writes cause.
+"""What search indexes cost: the memory of their definitions, and what a script or a merge pays for their updates.
 
 The actual work depends on a node's index builds and cold values, so the cost is derived from the documents instead.
 """
@@ -6,9 +6,13 @@ The actual work depends on a node's index builds and cold values, so the cost is
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import Any, Final
 
+from raftkv.commands.registry import Context
+from raftkv.commands.request_memory import check_definitions
+from raftkv.indexes.definitions import AnyDefinition, definitions_of
+from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
 from raftkv.work import INDEX_FILTER
@@ -54,3 +58,14 @@ class IndexCost:
                 if is_moved or old != new:
                     steps += _CHANGED_BYTE_STEPS * (field.size_of(old) + field.size_of(new))
         return steps
+
+
+def admit_indexes(ctx: Context, added: Iterable[AnyDefinition], replaced: SearchDefinition | None = None) -> None:
+    """Raise LimitError unless the RAM can hold these definitions besides all others."""
+
+    def size() -> int:
+        everything = chain(added, *(definitions_of(database.collections) for database in ctx.keyspace.databases))
+        total = sum(item.memory_bytes for item in everything if isinstance(item, SearchDefinition))
+        return total - (0 if replaced is None else replaced.memory_bytes)
+
+    check_definitions(ctx, "search indexes", size)

@@ -15,7 +15,7 @@ sizes are computed from lengths. Changing one needs a new cluster version.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.errors import LimitError
@@ -36,6 +36,10 @@ WRITE_BYTES: Final = 96
 """What each write leaves behind for its undo and its notifications, besides the key's name."""
 UNCHECKED_ELEMENTS_MAX: Final = 16_384
 """More than fit into a reply of the fast path, which asks no budget."""
+_GROWING_NAMES: Final = "HEXPIRE HEXPIREAT HGETEX HPEXPIRE HPEXPIREAT RENAME RENAMENX SMOVE XAUTOCLAIM XCLAIM XNACK"
+GROWING_COMMANDS: Final = frozenset(_GROWING_NAMES.split())
+"""These can multiply the data, although they lack Redis' ``denyoom`` flag. XREADGROUP checks that by itself."""
+_DEFINITIONS_SHARE: Final = 4
 _PREPAID_SHARE: Final = 8
 _SPILLED_SHARE: Final = 2
 """A value is loaded and spilled whole, so one above this fraction of the budget counts even with tiering."""
@@ -54,7 +58,7 @@ class _Written(NamedTuple):
 class RequestMemory:
     """The budget of one request: the ``spare`` RAM of the smallest member, plus what is ``free`` under ``maxmemory``."""
 
-    __slots__ = ("held", "limit", "room", "spare", "tiers", "written")
+    __slots__ = ("held", "limit", "may_grow", "room", "spare", "tiers", "written")
 
     def __init__(self, spare: int, free: int, tiers: bool) -> None:
         self.spare, self.tiers = spare, tiers
@@ -67,11 +71,15 @@ class RequestMemory:
 
     def renew(self, free: int) -> None:
         """Begin another request. :attr:`written` must be empty."""
+        self.may_grow = free >= 0 or -free <= self.spare // 2
+        """False once data above ``maxmemory`` has taken half of the spare RAM."""
         if self.tiers:  # the tier keeps the memory full
             self.held = 0
-        else:
-            self.limit = limit = self.spare if free < 0 else self.spare + free
+        elif self.may_grow:
+            self.limit = limit = self.spare + free
             self.held = self.room = limit // _PREPAID_SHARE
+        else:
+            self.limit, self.held, self.room = self.spare // 2, 0, 0
 
     def require(self, size: int) -> None:
         """Raise LimitError unless ``size`` more bytes fit."""
@@ -156,6 +164,27 @@ def new_budget(ctx: Request) -> RequestMemory | None:
         return None
     free = 0 if growth is None or growth.ceiling is None else growth.ceiling - growth.grown
     return RequestMemory(limits.request_bytes_max, free, limits.command_bytes_max > 0)
+
+
+def check_growth(memory: RequestMemory | None) -> None:
+    """Raise LimitError if the RAM cannot take a command that adds data, although Redis would let it exceed ``maxmemory``."""
+    if memory is not None and not memory.may_grow:
+        raise LimitError(
+            "the data is so far above 'maxmemory' that the node's RAM can hold no more, so nothing was changed. Delete "
+            "keys, acknowledge pending stream entries, or give the nodes more RAM",
+            code="OOM",
+        )
+
+
+def check_definitions(ctx: Request, kind: str, size: Callable[[], int]) -> None:
+    """Raise LimitError if all definitions of a kind, which ``maxmemory`` does not count, would take too much RAM."""
+    limits = ctx.keyspace.job_limits
+    if limits is not None and (limit := limits.request_bytes_max // _DEFINITIONS_SHARE) and size() > limit:
+        raise LimitError(
+            f"all {kind} together would take more than {limit} bytes, the most that the node's RAM can hold, so nothing "
+            "was changed. Remove some, or give the nodes more RAM",
+            code="OOM",
+        )
 
 
 def _may_spill(key: bytes, value: Any) -> bool:

@@ -7,7 +7,7 @@ other hook (:mod:`.table`), so a new kind needs only a validator and the command
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from raftkv.commands.glob import literal_prefix
@@ -18,10 +18,19 @@ from raftkv.hooks.limits import ELEMENTS_MAX, VALUE_BYTES_MAX
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.sizes import is_container
 
-Validator: TypeAlias = Callable[[Any], tuple[str | None, int]]
-"""Given a value, which it must not change, returns why it is invalid, or None, and the steps that it spent. Both must
-depend on the value alone.
-"""
+
+class Validator(Protocol):
+    """A compiled check."""
+
+    memory_bytes: int
+    """An estimate of its size, the same on every replica."""
+
+    def __call__(self, value: Any, /) -> tuple[str | None, int]:
+        """Given a value, which it must not change, return why it is invalid, or None, and the steps that it spent. Both
+        must depend on the value alone.
+        """
+        ...
+
 
 _COMPILERS: Final[dict[str, Callable[[bytes], Validator]]] = {}
 _VALIDATORS: Final[WeakKeyDictionary[Hook, Validator]] = WeakKeyDictionary()

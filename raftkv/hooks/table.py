@@ -7,6 +7,7 @@ first is also what the shards of a cluster share.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -14,6 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.glob import literal_prefix
 from raftkv.commands.registry import Context
+from raftkv.commands.request_memory import check_definitions
 from raftkv.errors import CommandError, LimitError
 from raftkv.hooks.checks import is_built_in, validator_of
 from raftkv.hooks.failures import FailureLog, HookId
@@ -178,10 +180,13 @@ def check_limits(ctx: Context, hook: Hook) -> None:
 def put_hook(ctx: Context, hook: Hook) -> None:
     """Add a hook to the selected database, in place of any with its kind and name. Raises CommandError."""
     check_limits(ctx, hook)
+    table = find_table(ctx)
+    hooks = {**({} if table is None else table.hooks), (ctx.db_index, hook.kind, hook.name): hook}
     if hook.kind != LUA:
         validator_of(hook)
-    table = HookTable.attach(ctx.keyspace)
-    table.set_hooks({**table.hooks, (ctx.db_index, hook.kind, hook.name): hook})
+        sizes = (validator_of(other).memory_bytes for other in hooks.values() if other.kind != LUA)
+        check_definitions(ctx, f"{hook.kind}s", partial(sum, sizes))
+    HookTable.attach(ctx.keyspace).set_hooks(hooks)
 
 
 def remove_hook(ctx: Context, kind: str, name: bytes) -> bool:

@@ -46,6 +46,12 @@ class SearchDefinition(Struct, frozen=True, omit_defaults=True):
         return self != SearchDefinition(self.name, self.arguments)
 
     @property
+    def memory_bytes(self) -> int:
+        """An estimate of what the index takes without documents. An empty field takes about 1,400 bytes."""
+        words = len(self.arguments) + sum(map(len, self.additions))
+        return 700 * words + 300 * len(self.synonyms) + 2 * len(encode_msgpack(self))
+
+    @property
     def layout(self) -> Self:
         """The part that determines the entries of the index, so that a change to it needs a rebuild."""
         return replace(self, aliases=(), synonyms=())

@@ -24,7 +24,7 @@ from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.index_costs import has_search_indexes
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
-from raftkv.commands.request_memory import RequestMemory, new_budget
+from raftkv.commands.request_memory import GROWING_COMMANDS, RequestMemory, check_growth, new_budget
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space
@@ -268,6 +268,8 @@ class GrowthLimit:
                 self._charge_arguments(context, command, argv)
             return reply
         added_before = context.added_bytes
+        if not memory.may_grow and (takes_space(command) or command.name in GROWING_COMMANDS):
+            check_growth(memory)
         memory.require(size)
         keys = [] if growth is Growth.RENAME else _written_keys(context, argv)
         for key_ref in keys:

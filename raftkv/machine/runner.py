@@ -18,7 +18,7 @@ from raftkv.commands import atomicity
 from raftkv.commands.blocking import can_undo
 from raftkv.commands.held_values import admit_values
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
-from raftkv.commands.request_memory import new_budget
+from raftkv.commands.request_memory import GROWING_COMMANDS, check_growth, new_budget
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
@@ -168,7 +168,7 @@ class Runner:
             for name, command in TABLE.items()
             if command.scope == "data"
             and not command.subcommands
-            and (self._accepts_writes or not takes_space(command))
+            and (self._accepts_writes or not (takes_space(command) or command.name in GROWING_COMMANDS))
         }
         """Handler and arity of the commands without subcommands, by common spellings: one lookup on the hot path."""
         self._direct = {name: (CURRENT.get(rule, rule), arity) for name, (rule, arity) in self._versioned.items()}
@@ -354,6 +354,8 @@ class Runner:
             return self.refusal
         if context.out_of_memory and takes_space(command):
             return OutOfMemoryError()
+        if context.out_of_memory and command.name in GROWING_COMMANDS:
+            check_growth(context.memory or new_budget(context))
         if command.scope == "data":
             gate = context.keyspace.write_gate
             return command.function(context, argv) if gate is None else gate.run(context, argv)

@@ -9,6 +9,7 @@ password enters the log. The command takes effect only if the users are still at
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -16,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.request_memory import check_definitions
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
@@ -24,6 +26,8 @@ from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 
 USERS: Final = b"USERS"
+_EDIT_BYTES: Final = 8192
+"""A user may always grow by this much, so that a lack of RAM never keeps rights from being revoked."""
 
 
 class UserTable(msgspec.Struct, frozen=True, array_like=True):
@@ -57,6 +61,11 @@ def change_group(seen: UserTable, actor: str, users: Mapping[str, User]) -> Grou
     return control_group(USERS, b"%d" % seen.revision, actor.encode(), encode_msgpack(changes))
 
 
+def _size(users: dict[str, User]) -> int:
+    """Estimate the memory of the users, with their compiled rules and the copies that a change makes."""
+    return 8 * len(encode_msgpack(users))
+
+
 class Users:
     """Holds the replicated ACL users. Implements :class:`raftkv.machine.components.Component`."""
 
@@ -76,6 +85,8 @@ class Users:
         if revision != b"%d" % self.table.revision or self.is_copy():
             return 0
         users = {name: user for name, user in {**self.table.users, **changes}.items() if user is not None}
+        if not changes.keys() <= self.table.users.keys() or _size(users) > _size(self.table.users) + _EDIT_BYTES:
+            check_definitions(context, "users", partial(_size, users))
         self._install(UserTable(self.table.revision + 1, users))
         return context.index
 

@@ -21,6 +21,7 @@ class SchemaValidator:
         """Compile a schema. Raises CommandError."""
         self._dialect = dialect
         self._root = parse(source, dialect)
+        self.memory_bytes = self._root.compile_steps  # a step leaves 0.2 to 1.3 bytes behind
         try:
             self._accepts = engine.build(self._root.schema)
         except ValueError:

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.commands import costs
+from raftkv.commands.index_costs import admit_indexes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, index_with_alias, search_indexes
@@ -126,7 +127,9 @@ def ft_synupdate(ctx: Context, argv: Argv) -> Reply:
         synonyms[term] = tuple(sorted({*synonyms.get(term, ()), group}))
     if sum(map(len, synonyms.values())) > SYNONYMS_MAX:
         raise too_many
-    redefine_index(ctx.keyspace, ctx.db, replace(index.definition, synonyms=tuple(sorted(synonyms.items()))))
+    definition = replace(index.definition, synonyms=tuple(sorted(synonyms.items())))
+    admit_indexes(ctx, [definition], index.definition)
+    redefine_index(ctx.keyspace, ctx.db, definition)
     return OK
 
 

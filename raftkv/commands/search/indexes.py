@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from raftkv.commands import costs
 from raftkv.commands.args import printable_arg
 from raftkv.commands.events import GENERIC, emits
+from raftkv.commands.index_costs import admit_indexes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import CATALOG
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, open_index, search_indexes
@@ -56,6 +57,7 @@ def ft_create(ctx: Context, argv: Argv) -> Reply:
     definition = SearchDefinition(argv[1], tuple(argv[2:]), 2)
     if SKIP_SCAN in (schema := definition.parse()).options:
         check_nothing_to_skip(ctx, schema.prefixes)
+    admit_indexes(ctx, [definition])
     add_index(ctx.keyspace, ctx.db, definition)
     return OK
 
@@ -82,8 +84,9 @@ def ft_alter(ctx: Context, argv: Argv) -> Reply:
         raise module_error("No fields provided")
     if skips_scan:
         check_nothing_to_skip(ctx, index.prefixes)
-    additions = (*index.definition.additions, tuple(fields))
-    redefine_index(ctx.keyspace, ctx.db, replace(index.definition, additions=additions))
+    definition = replace(index.definition, additions=(*index.definition.additions, tuple(fields)))
+    admit_indexes(ctx, [definition], index.definition)
+    redefine_index(ctx.keyspace, ctx.db, definition)
     return OK
 
 

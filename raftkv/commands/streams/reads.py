@@ -16,6 +16,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Blocking, Context, command
+from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.commands.streams.args import active_consumer, counter_reply, group_at, parse_id, seen_consumer
 from raftkv.commands.streams.entries import entries_bytes, entries_reply
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
@@ -298,8 +299,8 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
         stream, group = _group_to_read(ctx, key, options.group)
         wanted.append((key, stream, group, _NEW if raw == b">" else _history_after(ctx, raw)))
     _check_repeats(ctx, options.keys)
-    if not 0 < (options.count or 0) <= BLOCK_ENTRIES:
-        ctx.require_memory(sum([_delivery_bytes(*item[1:], options) for item in wanted]))
+    if (limits := ctx.keyspace.job_limits) is not None and limits.request_bytes_max:
+        _admit_delivery(ctx, wanted, options)
     found = NamedPairs()
     for key, stream, group, after in wanted:
         entries = _read_as_consumer(ctx, key, stream, group, after, options)
@@ -330,6 +331,14 @@ def _read_as_consumer(
         return _history(ctx, stream, group, consumer, after, options.count)
     entries = [] if options.claim_ms is None else _claim(ctx, stream, group, options, options.claim_ms)
     return entries + _deliver_new(ctx, stream, group, options, options.count and options.count - len(entries))
+
+
+def _admit_delivery(ctx: Context, wanted: list[tuple[bytes, Stream, Group, Id]], options: _Options) -> None:
+    """Raise LimitError unless the reply and the new pending entries fit. A consumer can always get its own again."""
+    if any(after == _NEW or options.consumer not in group.consumers for *_, group, after in wanted):
+        check_growth(ctx.memory or new_budget(ctx))
+    if not 0 < (options.count or 0) <= BLOCK_ENTRIES:
+        ctx.require_memory(sum([_delivery_bytes(*item[1:], options) for item in wanted]))
 
 
 def _delivery_bytes(stream: Stream, group: Group, after: Id, options: _Options) -> int:

@@ -517,6 +517,8 @@ class MemoryBudget:
             slack = max(slack, room // SLACK_SHARE_EVICTING)
         else:
             room = max(self._above_share(eventual=True) - self._above, 0)
+        if memory.full and version in REQUEST_BUDGET and 4 * self._above > min(self.spare_bytes, self.peer_spare_bytes):
+            room = -self._above  # scripts and some commands run on a full node, and must learn what RAM is left
         room = min(room + slack, MAX_HEADROOM_BYTES)
         if headroom is not None and evictable == memory.evictable and 2 * abs(headroom - room) <= slack:
             self._margin = min(slack // 2 - abs(headroom - room), self.limit - self.used)
