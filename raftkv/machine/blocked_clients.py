@@ -27,8 +27,8 @@ From cluster version 10, commands that need not wait run in batches (:mod:`raftk
 ID and a sequence number like one command, and is delivered or undone as a whole, apart from the rows that RECALL lists.
 
 Every replica keeps a reply until its origin confirms the delivery. Under ``maxmemory``, an origin with too many bytes of
-those has its commands *delayed*: instead of running or being served, they leave the queues and do not time out. They run,
-oldest first, as the origin confirms. The limit is per origin, so that an unreachable node delays only its own clients.
+those has its commands *delayed*: instead of running or being served, they leave the queues. Unless they time out, they
+run, oldest first, as the origin confirms. The limit is per origin, so that an unreachable node delays only its own clients.
 
 In a log entry this is a group of kind WAITING. Its first command is one of these. ASK is followed by the blocking command,
 and TRY by the commands of its distinct rows:
@@ -351,8 +351,7 @@ class BlockedClients:
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
         if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
-            is_full = self.unconfirmed_bytes and self.room(origin) <= 0
-            if is_full and any(context.db.stored(key) is not None for key in _keys_of(blocked)):
+            if self.unconfirmed_bytes and self.room(origin) <= 0 and self._has_any_key(blocked):
                 self._set_delayed(blocked, is_delayed=True)
             else:
                 self._run_or_enqueue(context, blocked)
@@ -476,7 +475,7 @@ class BlockedClients:
             return 0
         reply = UnblockedError("client unblocked via CLIENT UNBLOCK") if error else NIL_ARRAY
         if len(self._attempts_of(blocked)) == 1:
-            self._complete(blocked, reply)
+            self._complete(blocked, reply if error else self._timeout_reply(blocked))
         else:  # a node unblocks an attempt that its client has abandoned, which must not end the others
             self._remove(blocked, delivered=False)
             blocked.run = None
@@ -646,16 +645,9 @@ class BlockedClients:
 
     def dismiss(self, database: int, reason: str) -> None:
         """End the waits in a database with an error, oldest first."""
-        found: dict[tuple[int, int], BlockedCommand] = {}
-        for (number, _), queue in self._queues.items():
-            if number == database:
-                found.update(queue)
-        for origin in self._delayed:
-            for blocked in self.by_origin.get(origin, {}).values():
-                if blocked.reply_index == DELAYED and blocked.database == database:
-                    found[blocked.since] = blocked
-        for since in sorted(found):
-            self._complete(found[since], UnblockedError(reason))
+        for blocked in self._waiting():
+            if blocked.database == database:
+                self._complete(blocked, UnblockedError(reason))
         self._ready = {db_key: None for db_key in self._ready if db_key[0] != database}
 
     def expire_timeouts(self, now_ms: int) -> None:
@@ -663,7 +655,23 @@ class BlockedClients:
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             blocked = self._timed.get(heapq.heappop(self._deadlines)[1])
             if blocked is not None:
-                self._complete(blocked, NIL_ARRAY)
+                self._complete(blocked, self._timeout_reply(blocked))
+
+    def _timeout_reply(self, blocked: BlockedCommand) -> Reply:
+        """Nil would claim that the keys of a delayed command are empty. TRYAGAIN would make clients repeat their session
+        request, only to get the stored error again.
+        """
+        if blocked.reply_index != DELAYED or not self._has_any_key(blocked):
+            return NIL_ARRAY
+        return LimitError(
+            "the command timed out while large replies to other blocked clients filled its node's memory, so nothing "
+            "was changed. Send it again, or give the nodes more RAM",
+            code="OOM",
+        )
+
+    def _has_any_key(self, blocked: BlockedCommand) -> bool:
+        database = self._keyspace.databases[blocked.database]
+        return any(database.stored(key) is not None for key in _keys_of(blocked))
 
     @property
     def next_expiry_ms(self) -> int | None:
@@ -688,6 +696,8 @@ class BlockedClients:
             self._count(attempt, -1)
             attempt.reply_index = DELAYED if is_delayed else 0
             self._count(attempt, 1)
+        if is_delayed:
+            self._enqueue(blocked)
 
     def _run_delayed(self, context: Context) -> None:
         """Run the delayed commands of the origins that have room."""
@@ -714,12 +724,9 @@ class BlockedClients:
     # ------------------------------------------------------------ moves between shards
     def redirect(self, slots: range) -> None:
         """End the waits for keys in ``slots`` with WRONGSHARD, oldest first."""
-        found: dict[tuple[int, int], tuple[int, BlockedCommand]] = {}
-        for db_key in sorted(db_key for db_key in self._queues if key_slot(db_key[1]) in slots):
-            found.update((since, (key_slot(db_key[1]), blocked)) for since, blocked in self._queues[db_key].items())
-        for since in sorted(found):
-            slot, blocked = found[since]
-            self._complete(blocked, SlotError(slot))
+        for blocked in self._waiting():
+            if keys := [key for key in _keys_of(blocked) if key_slot(key) in slots]:
+                self._complete(blocked, SlotError(key_slot(max(keys))))
 
     def unconfirmed(self, slots: range) -> list[bytes]:
         """Return the origins that may still put an element back into one of ``slots``."""
@@ -730,6 +737,12 @@ class BlockedClients:
         ]
 
     # ------------------------------------------------------------ bookkeeping
+    def _waiting(self) -> list[BlockedCommand]:
+        """Return one attempt of each queued or delayed command, oldest first."""
+        commands = (command for clients in self.by_origin.values() for command in clients.values())
+        found = {command.since: command for command in commands if command.reply is None}
+        return [found[since] for since in sorted(found)]
+
     def _count(self, blocked: BlockedCommand, sign: int) -> None:
         """Remove ``blocked`` from the checksum and the other derived state (-1), or add it (1).
 
@@ -788,15 +801,13 @@ class BlockedClients:
 
     def _replace_in_queues(self, blocked: BlockedCommand) -> None:
         """Let ``blocked`` stand for its session request at the queue positions that another attempt has held."""
-        if blocked.reply_index == DELAYED:
-            return
-        for key in _keys_of(blocked):
+        for key in _queued_keys(blocked):
             self._queues[blocked.database, key][blocked.since] = blocked
         if blocked.deadline_ms:
             self._timed[blocked.since] = blocked
 
     def _enqueue(self, blocked: BlockedCommand) -> None:
-        for key in _keys_of(blocked):
+        for key in _queued_keys(blocked):
             queue = self._queues.get((blocked.database, key))
             if queue is None:
                 queue = self._queues[blocked.database, key] = OrderedDict()
@@ -861,10 +872,10 @@ class BlockedClients:
         for row in rows:
             blocked = unpacked(row)
             self._register(blocked)
-            if blocked.reply is None and blocked.reply_index != DELAYED:
+            if blocked.reply is None:
                 self._enqueue(blocked)
                 if _blocking(blocked.argv).wakes_by_time(blocked.argv):
-                    self._wake_ms.update(dict.fromkeys(((blocked.database, key) for key in _keys_of(blocked)), 0))
+                    self._wake_ms.update(dict.fromkeys(((blocked.database, key) for key in _queued_keys(blocked)), 0))
 
 
 def _blocking(argv: Argv) -> Blocking:
@@ -910,6 +921,11 @@ def _waiting_size(argv: Argv) -> int:
 
 def _keys_of(blocked: BlockedCommand) -> Iterable[bytes]:
     return dict.fromkeys(_blocking(blocked.argv).keys(blocked.argv))
+
+
+def _queued_keys(blocked: BlockedCommand) -> Iterable[bytes]:
+    """A delayed command is in no queue, and only keeps its timeout."""
+    return () if blocked.reply_index == DELAYED else _keys_of(blocked)
 
 
 # ---------------------------------------------------------------- groups

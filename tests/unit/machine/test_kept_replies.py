@@ -26,6 +26,7 @@ from raftkv.machine.sessions import DROPPED_REPLY, SENT, SESSIONS
 from raftkv.protocol.encoder import encode_commands
 from raftkv.serialization import encode_msgpack
 from raftkv.store.jobs import JobLimits
+from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import LATEST
 from tests.unit.machine.test_blocked_clients import BlockingHarness, words
 
@@ -76,10 +77,10 @@ def test_large_elements_are_served_as_deliveries_are_confirmed(stage):
     for client in (1, 2, 3):
         stage.block(client, "BLPOP q 1", 1000)
     stage.do(f"RPUSH q {LONG} {LONG}")
-    stage.now_ms += 5000
     stage.block(4, "BLPOP q 0")
     assert ([*stage.take()], stage.do("LLEN q")) == ([1], [1])
     assert (stage.leave(1), stage.leave(2)) == ([2], [])
+    stage.now_ms += 5000
     stage.do("RPUSH q short")
     assert stage.take() == {3: b"*-1\r\n", 4: [b"q", b"short"]}
 
@@ -100,6 +101,42 @@ def test_a_command_on_absent_keys_times_out_although_its_origin_has_no_room(stag
     stage.now_ms += 2000
     stage.do("DEL other")
     assert [*stage.take()] == [1, 2]
+
+
+@pytest.mark.parametrize("was_queued", [False, True])
+@pytest.mark.parametrize("is_unblocked", [False, True])
+@pytest.mark.parametrize(("meanwhile", "reply", "left"), [("LLEN q", b"-OOM", 1), ("LPOP q", b"*-1\r", 0)])
+def test_a_delayed_command_ends_at_its_timeout(stage, was_queued, is_unblocked, meanwhile, reply, left):
+    stage.do(f"RPUSH q {LONG}" + " a" * (not was_queued))
+    stage.block(1, "BLPOP q 0")
+    stage.block(2, "BLPOP q 1", 1000)
+    stage.do("RPUSH q a; " * was_queued + meanwhile)
+    assert ([*stage.take()], stage.machine.next_expiry_ms) == ([1], stage.now_ms + 1000)
+    if is_unblocked:  # as the proxy ends a command that it has resent
+        stage.apply(unblock_group(HERE, 2, 1, error=False))
+    else:
+        stage.now_ms += 1000
+        stage.do("DEL other")
+    assert stage.take()[2][:4] == reply
+    assert (stage.leave(1), stage.do("LLEN q")) == ([], [left])
+
+
+def test_the_retry_of_a_delayed_command_inherits_its_timeout(stage):
+    run = SessionRequest(stage.open(1)[0], 1, 0)
+    stage.do(f"RPUSH q {LONG} a")
+    stage.block(1, "BLPOP q 0")
+    stage.apply(*(block_group(HERE, client, 1, 1000, 0, words("BLPOP q 1"), run) for client in (2, 3)))
+    stage.leave(2, received=0)
+    stage.now_ms += 1000
+    assert (stage.do("LLEN q"), stage.take()[3][:4]) == ([1], b"-OOM")
+
+
+def test_a_delayed_command_follows_its_slot(stage):
+    stage.do(f"RPUSH other {LONG}; RPUSH q a")
+    stage.block(1, "BLPOP other 0")
+    stage.block(2, "BLPOP q 0")
+    stage.machine.blocked.redirect(range(SLOTS))
+    assert stage.take()[2] == b"-WRONGSHARD %d\r\n" % key_slot(b"q")
 
 
 def test_a_push_completes_if_its_session_gives_way_to_those_that_it_serves(stage):
