@@ -61,7 +61,8 @@ class ScriptSlot:
             raise _locked_error()
         command = data_command(argv, version)
         self._may_refuse &= argv[0].upper() != b"PUBLISH"
-        check_flush(keyspace, command, CommandError.code)
+        if reads is None:  # a trial refuses every flush, and the locks in its way would be its own
+            check_flush(keyspace, command, CommandError.code)
         check_prefix(command, argv, version)
         slots = {key_slot(key) for key in slot_keys(command, argv)}
         if not slots:
