@@ -266,7 +266,7 @@ def copy(ctx: Context, argv: Argv) -> Reply:
             replace = True
         elif word == b"DB" and at + 1 < len(argv):
             at += 1
-            target = ctx.keyspace[_database_index(argv[at])]
+            target = ctx.database(_database_index(argv[at]))
         else:
             raise syntax_error()
         at += 1
@@ -304,7 +304,7 @@ def _move_events(write: Write) -> Iterator[Event]:
     cross_database=always,
 )
 def move(ctx: Context, argv: Argv) -> Reply:
-    key, target = argv[1], ctx.keyspace[_database_index(argv[2])]
+    key, target = argv[1], ctx.database(_database_index(argv[2]))
     if target is ctx.db:
         raise _same_object_error()
     if key not in ctx.db or key in target:

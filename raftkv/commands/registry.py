@@ -232,6 +232,12 @@ class Context(msgspec.Struct, eq=False):
         """The selected database."""
         return self.keyspace.databases[self.db_index]
 
+    def database(self, index: int) -> Database:
+        """Return a database that a command names. Raises CommandError."""
+        if self.unlocked_reads is not None:  # databases may be added before the commit
+            self.unlocked_reads.read(b"SELECT", lambda: self.keyspace[index].eventual)
+        return self.keyspace[index]
+
     def require_memory(self, size: int) -> None:
         """Call this before a command allocates ``size`` bytes, and before it changes anything. Raises LimitError."""
         if size > 0 and (self.memory or self.keyspace.job_limits) and (memory := self.memory or new_budget(self)):

@@ -1,4 +1,4 @@
-"""Records what the scripts and hooks of a transaction across shards read besides its locked keys.
+"""Records what the commands, scripts and hooks of a transaction across shards read besides its locked keys.
 
 Such a transaction runs twice: as a trial before its decision, and again to commit. The second run gets the replies of the
 first to calls such as ``TIME`` and ``DBSIZE``, so it takes the same branches (:mod:`raftkv.machine.shards.trials`).
@@ -17,6 +17,8 @@ from raftkv.protocol import replies
 from raftkv.protocol.replies import NIL_ARRAY, ByProtocol, Reply, Verbatim
 from raftkv.serialization import encode_msgpack
 
+UNLOCKED_GROUPS: Final = frozenset({"history", "search"})
+"""The groups of the commands that read more than the values of the keys that they name."""
 _SEQUENCES: Final = {"set": replies.SetReply, "pairs": replies.Pairs, "named": replies.NamedPairs}
 _ERRORS: Final = {"limit": LimitError, "refusal": RefusedError, "error": CommandError}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
@@ -11,6 +12,8 @@ from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import ELEMENT_BYTES, new_budget
+from raftkv.commands.slots import data_command
+from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, UnlockedReads
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.results import is_too_long_to_keep
@@ -197,7 +200,9 @@ def _run_commands(
                 context.publish(name, argv[1], argv[2])
             replies.append(context.index)  # the client's node replaces it by the number of subscribers
         else:
-            if type(reply := runner.call(context, argv)) in SMALL:
+            reads = context.unlocked_reads
+            reply = runner.call(context, argv) if reads is None else _call_as_tried(runner, context, argv, reads)
+            if type(reply) in SMALL:
                 replies.append(reply)
             else:
                 is_alone = pool is None and at + 1 == count
@@ -212,6 +217,17 @@ def _run_commands(
             if runner.after_command is not None:
                 runner.after_command()
     return None
+
+
+def _call_as_tried(runner: Runner, context: Context, argv: Argv, reads: UnlockedReads) -> Reply:
+    """Run a command of a transaction across shards. If locks do not protect its reply, that is the one of the trial."""
+    command = data_command(argv, context.version)
+    if command is None or command.write or command.group not in UNLOCKED_GROUPS:
+        return runner.call(context, argv)
+    try:
+        return reads.read(argv[0].upper(), partial(runner.call, context, argv), context.memory)
+    except CommandError as error:
+        return error.with_traceback(None)
 
 
 def _encoded(commands: Sequence[Argv]) -> bytes:

@@ -20,7 +20,7 @@ from raftkv.commands.request_memory import PAIR_BYTES, new_budget
 from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
-from raftkv.commands.unlocked_reads import UnlockedReads
+from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, UnlockedReads
 from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
 from raftkv.fast import database_parts
 from raftkv.protocol.replies import OK, Reply
@@ -373,7 +373,7 @@ def _reads_unlocked(reads: UnlockedReads, command: Command) -> bool:
     """Return whether a command reads more than the values of its keys. Raises LimitError if it writes more."""
     has_keys = bool(command.keys[0]) or command.key_finder is not None
     if not command.write:
-        return not has_keys or command.group in {"history", "search"}
+        return not has_keys or command.group in UNLOCKED_GROUPS
     if not has_keys:
         raise LimitError(f"{command.full_name} cannot run in a script of a transaction across shards; send it alone")
     reads.reverts |= command.group == "history"
@@ -527,9 +527,7 @@ def _seed(ctx: Context, _argv: Argv) -> Reply:
 def _select(ctx: Context, argv: Argv) -> Reply:
     _check_arg_count(argv, 2, 2)
     index = parse_int(argv[1])
-    if ctx.unlocked_reads is not None:  # databases may be added before the commit
-        ctx.unlocked_reads.read(b"SELECT", lambda: ctx.keyspace[index].eventual)
-    ctx.keyspace[index]
+    ctx.database(index)
     if ctx.db.eventual and index != ctx.db_index:
         raise RefusedError(f"database {ctx.db_index} is eventual: a script cannot leave it")
     ctx.db_index = index

@@ -9,6 +9,7 @@ and ``Resolve`` ensures that it never will be.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -50,6 +51,7 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
+from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN
 from raftkv.versions import LATEST
@@ -423,15 +425,13 @@ class TransactionState:
         if aborted:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
         trial = self.trials.get(order.id)
-        with nullcontext() if trial is None else limits_of(trial, context, runner.growth):
-            found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=out_of_memory)
+        found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=out_of_memory)
         if isinstance(found, CommandError) and isinstance(order, orders.Prepare):
-            if _affects_writes(context, part):
-                # It was prepared without a trial, or an index has become more costly. The other parts commit, so this
-                # one runs without a savepoint.
+            if trial is None and _affects_writes(context, part):
+                # Cluster version 10 has accepted it, without a budget or a trial, and the other parts commit.
                 with _limits_lifted(context):
                     found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=False)
-            else:
+            else:  # no write depends on it, or an aborted command has made it differ from its trial
                 code, _, message = found.message.removeprefix(DISCARDED).partition(" ")
                 found = [CommandError(message, code=code)] * len(commands)
         if isinstance(found, CommandError):
@@ -468,7 +468,8 @@ class TransactionState:
             runner.set_refusal(None)
         try:
             reads = nullcontext(commands) if trial is None else reads_of(trial, context, commands)
-            with _random_values(context, order.id), reads as repeatable:
+            limits = nullcontext() if trial is None else limits_of(trial, context, runner.growth)
+            with _random_values(context, order.id), limits, reads as repeatable:
                 return run_admitted(
                     self._host,
                     context,
@@ -663,8 +664,10 @@ def _random_values(context: Context, transaction: TransactionId) -> AbstractCont
 
 @contextmanager
 def _limits_lifted(context: Context) -> Iterator[None]:
-    keyspace = context.keyspace
-    limits, keyspace.job_limits, context.is_decided = keyspace.job_limits, None, True
+    """Let neither memory nor hooks refuse a part. The limits on work stay, and values still go to the tier."""
+    keyspace, context.is_decided = context.keyspace, True
+    if (limits := keyspace.job_limits) is not None:
+        keyspace.job_limits = JobLimits(False, limits.admitted, sys.maxsize, limits.command_bytes_max)
     try:
         yield
     finally:

@@ -14,7 +14,7 @@ import msgspec
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
-from raftkv.commands.scripts.runtime import digest_of
+from raftkv.commands.scripts.runtime import UNCHECKED_CODE_BYTES_MAX, digest_of
 from raftkv.commands.unlocked_reads import UnlockedReads
 from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.shards.directory import Natural, Slot
@@ -46,6 +46,7 @@ def limits_of(trial: Trial, context: Context, growth: GrowthLimit) -> Iterator[N
     keyspace = context.keyspace
     limits, ceiling, added, pinned = keyspace.job_limits, growth.ceiling, context.added_bytes, context.pinned_bytes
     keyspace.job_limits, context.added_bytes, context.pinned_bytes = trial.limits, 0, 0
+    context.pinned_keys.clear()
     growth.ceiling = None if trial.free_bytes is None else growth.grown + trial.free_bytes
     try:
         yield
@@ -79,7 +80,9 @@ def _with_same_scripts(cache: dict[bytes, bytes], reads: UnlockedReads, commands
         elif name in {b"EVALSHA", b"EVALSHA_RO"} and (digest := script[1].lower()) not in sent:
             if digest not in texts:
                 texts[digest] = reads.read(digest, partial(cache.get, digest))
-            if (text := texts[digest]) != cache.get(digest) or len(sent) > len(LOCK_SCRIPTS):
+            text = texts[digest]
+            is_charged = len(text or b"") > UNCHECKED_CODE_BYTES_MAX  # as EVAL, which the trial must then be too
+            if is_charged or text != cache.get(digest) or len(sent) > len(LOCK_SCRIPTS):
                 head = [name, b""] if text is None else [name.replace(b"SHA", b""), text]
                 yield [*argv[: -len(script)], *head, *script[2:]]
                 continue

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from raftkv.access.scripts import as_unrestricted, mark_proxied
 from raftkv.commands.scripts.runtime import digest_of
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, Position
+from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.database_use import count_group
 from raftkv.machine.memory import ceiling_group, jobs_group
-from raftkv.machine.shards.transaction_orders import Commit, Part, Prepare
-from raftkv.protocol.encoder import encode
+from raftkv.machine.shards.transaction_orders import Commit, Outcome, Part, Prepare, transaction_group
+from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.store.jobs import JobLimits
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V10
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.hooks.hook_node import library
 from tests.unit.machine.test_shard_transactions import Participant, attempt, is_refused
@@ -111,9 +113,11 @@ def test_a_script_without_keys_locks_the_slot_that_it_uses(shard):
     assert shard.run("INCR a") == [2]
 
 
-def test_a_script_cannot_flush_what_it_has_not_locked(shard):
-    with pytest.raises(CommandError, match="FLUSHALL cannot run"):
-        prepare(shard, "EVAL redis.call('FLUSHALL') 0")
+@pytest.mark.parametrize("keys", ["0", "1 a"])
+@pytest.mark.parametrize("call", ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1"])
+def test_a_script_cannot_flush_what_it_has_not_locked(shard, keys, call):
+    with pytest.raises(CommandError, match=f"{call.split()[0]} cannot run .* send it alone"):
+        prepare(shard, f"EVAL redis.call(unpack(ARGV)) {keys} {call}")
 
 
 @pytest.mark.parametrize(
@@ -180,3 +184,73 @@ def test_a_database_that_is_added_meanwhile_stays_missing(shard):
     prepare(shard, ["EVAL", script, "1", "a"])
     shard.apply(count_group(32))
     assert commit(shard) == b":1\r\n"
+
+
+@pytest.mark.parametrize("line", ["COPY a a DB 20", "MOVE a 20"])
+def test_no_value_goes_to_a_database_that_is_added_meanwhile(shard, line):
+    shard.run("SET a 1")
+    prepare(shard, line)
+    shard.apply(count_group(32))
+    assert commit(shard).startswith(b"-ERR")
+
+
+@pytest.mark.parametrize("line", ["HISTORY.AT TIME 1000005 HGETALL a", "HISTORY.LIST a", "FT.GET i a"])
+def test_a_command_reads_the_history_and_the_indexes_of_its_trial(shard, line):
+    define(shard, "HISTORY.KEEP a AGE 1")
+    define(shard, "FT.CREATE i SCHEMA t TAG")
+    for value in ("old", "new"):
+        shard.run(f"HSET a t {value}")
+        shard.tick(10)
+    (expected,) = shard.run(line)
+    prepare(shard, line, "INCR n")
+    shard.tick(30_000)
+    assert commit(shard) == encode(expected, 2) + b":1\r\n"
+
+
+def test_a_trial_does_not_rely_on_what_its_entry_has_pinned(shard):
+    large = "f " + "x" * 600_000
+    shard.run(f"HSET a {large}", f"HSET b {large}", "HSET c f " + "x" * 1000)
+    shard.apply(jobs_group(JobLimits(False, (), 0, 99 * MIB, 99 * MIB)))
+    pins = [argv_of(f"HEXPIRE {key} 100 FIELDS 1 f") for key in "abc"]
+    before = Group(PLAIN, 0, 3, encode_commands([pins[2], argv_of("DEL c"), argv_of(f"HSET c {large}")]))
+    order = Prepare(attempt(1), 0, Part(0, pins), 2, 1, 1000, revision=1)
+    assert "OOM" in str(shard.apply(before, transaction_group(order)))
+
+
+def test_a_part_keeps_its_budget_if_one_of_its_commands_is_aborted(shard):
+    shard.run("RPUSH a" + " x" * 50_000)
+    limit(shard, MIB)
+    shard.prepare(1, "DEL a", "INCR n", "LRANGE a 0 -1")
+    entry = header(shard.now_ms, LATEST) + encode_group(transaction_group(Commit(attempt(1))))
+    (result,) = shard.machine.apply(shard.machine.index + 1, entry, aborted=[Position(0, 0)])
+    assert [reply[:1] for reply in msgspec.msgpack.decode(result, type=Outcome).replies] == [b"-"] * 3
+    assert shard.run("EXISTS n") == [0]
+
+
+def test_a_part_from_before_an_upgrade_commits_whole_and_may_use_the_tier(monkeypatch, shard):
+    shard.version = V10
+    shard.run("RPUSH a" + " x" * 50_000)
+    prepare(shard, "INCR n", ["EVAL", "return #redis.call('LRANGE', 'a', 0, -1), redis.log(3, '')", "1", "a"])
+    shard.version, seen = LATEST, []
+    shard.apply(ceiling_group(0, MIB), jobs_group(JobLimits(True, (), 0, MIB, MIB)))
+    monkeypatch.setattr(
+        "raftkv.commands.scripts.runtime._log_from_script", lambda *_: seen.append(shard.machine.keyspace.job_limits)
+    )
+    assert commit(shard) == b":1\r\n:50000\r\n"
+    assert [limits.command_bytes_max for limits in seen] == [MIB]
+
+
+@pytest.mark.extended
+def test_an_endless_script_from_before_an_upgrade_is_stopped():
+    shard = Participant(restarts=False)
+    prepare(shard, "INCR n", ["EVAL", "while true do end", "1", "a"])
+    shard.version = LATEST
+    assert commit(shard).startswith(b":1\r\n-")
+
+
+def test_a_long_script_must_have_room_to_be_compiled_at_commit(shard):
+    text = f"{INCR}--{'x' * 200_000}"
+    define(shard, f"SCRIPT LOAD {text}")
+    limit(shard, MIB)
+    with pytest.raises(CommandError, match="OOM"):
+        prepare(shard, f"EVALSHA {digest_of(text.encode()).decode()} 1 a")
