@@ -26,9 +26,9 @@ from raftkv.machine.lineage import LINEAGE
 from raftkv.machine.memory import MEMORY
 from raftkv.machine.plugins import PLUGINS
 from raftkv.machine.quarantine import QUARANTINE
-from raftkv.machine.sessions import SESSIONS
+from raftkv.machine.sessions import SENT, SESSIONS
 from raftkv.machine.shards.orders import SHARDS
-from raftkv.machine.shards.transaction_orders import TRANSACTIONS
+from raftkv.machine.shards.transaction_orders import TRANSACTIONS, limits_replies
 from raftkv.protocol.parser import parse_commands
 from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10, V11
 
@@ -102,6 +102,8 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
 def _control_requirement(order: Argv) -> VersionRequirement:
     if order[0] == QUARANTINE:
         return NO_REQUIREMENT  # sent only after an abort record, which no earlier release can apply either
+    if order[:2] == [SESSIONS, SENT] or (order[0] == TRANSACTIONS and limits_replies(order[1:])):
+        return VersionRequirement(V11, "a limit on kept replies")
     if order[0] in _COMPONENTS:
         return _COMPONENTS[order[0]]
     if order[:2] == [MEMORY, b"SET"]:

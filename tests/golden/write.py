@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,10 +80,10 @@ from raftkv.machine.effects import Cause
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import evict_group, full_group, jobs_group, settings_group
+from raftkv.machine.memory import ceiling_group, evict_group, full_group, jobs_group, settings_group
 from raftkv.machine.modes import modes_group
 from raftkv.machine.plugins import PLUGINS, load_group
-from raftkv.machine.sessions import RENEW, RESULT, SESSIONS, Sessions
+from raftkv.machine.sessions import RENEW, RESULT, SENT, SESSIONS, Sessions
 from raftkv.machine.shards import orders
 from raftkv.machine.shards import transaction_orders as two_phase
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
@@ -397,6 +398,43 @@ def transaction_entry(version: int = V10) -> bytes:
     return header(STAMP_MS, version) + b"".join(map(encode_group, groups))
 
 
+def kept_replies_entries() -> list[bytes]:
+    """Return two entries of cluster version 11: one that limits memory, and one with the records that bound replies."""
+    large, session = b"x" * 150_000, bytes.fromhex(Sessions().open(9, 0, 0, STAMP_MS).decode())
+    tried, forgotten = (marked(two_phase.TransactionId(b"origin11", number, STAMP_MS)) for number in (1, 2))
+    script = [b"EVAL", b"redis.call('TIME') return redis.call('SET', 'count', #redis.call('KEYS', '*'))", b"0"]
+    setup = (
+        Group(OPEN, 0, 0, b"", numbers=(60_000,)),
+        orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))))),
+        plain_group([b"SET", b"large", large], [b"RPUSH", b"queue", large, b"next"]),
+        ceiling_group(0, 1 << 20),
+        jobs_group(JobLimits(False, (), 0, 0, 1 << 20)),
+    )
+    records = (
+        plain_group([b"GET", b"large"])._replace(run=SessionRequest(session, 1, 0)),
+        control_group(SESSIONS, SENT, session, b"1"),
+        *(block_group(b"n1/0123", client, 1, 1000, 0, [b"BLPOP", b"queue", b"1"]) for client in (1, 2)),
+        two_phase.transaction_group(two_phase.Prepare(tried, 1, two_phase.Part(0, [script]), 2, 1, 1200), 4096),
+        two_phase.transaction_group(
+            two_phase.Decide(forgotten, 1, two_phase.Part(0, [[b"GETDEL", b"large"]]), 2, (), b""), 200_000
+        ),
+        two_phase.transaction_group(two_phase.Forget([forgotten])),
+    )
+    return [header(STAMP_MS, V11) + b"".join(map(encode_group, groups)) for groups in (setup, records)]
+
+
+def machine_with_kept_replies(records: bytes) -> StateMachine:
+    machine = StateMachine()
+    machine.apply(9, kept_replies_entries()[0])
+    machine.apply(10, records)
+    return machine
+
+
+def read_kept_replies(machine: StateMachine) -> Any:
+    rows = *machine.sessions.packed(), *machine.blocked.packed()
+    return [re.sub("x{100,}", "...", row) for row in (*map(repr, rows), *_transactions(machine))]
+
+
 def write_transaction_snapshot(path: Path, version: int = V10) -> None:
     machine = StateMachine()
     machine.apply(10, transaction_entry(version))
@@ -419,7 +457,7 @@ def _transactions(machine: StateMachine) -> Any:
     replies = [assemble(item.layout, {0: item.replies, 1: [b":1\r\n"]}) for item in state.decisions.values()]
     rows = (*state.prepared.values(), *state.decisions.values(), *replies, *state.outcomes.by_origin.items())
     sums = (*state.decided_sums.items(), *state.committed_sums.items())
-    return [*map(repr, (*rows, *state.decided.items(), *state.committed.items(), *sums))]
+    return [*map(repr, (*rows, *state.decided.items(), *state.committed.items(), *sums, *state.trials.values()))]
 
 
 def write_shard_snapshot(path: Path) -> None:
@@ -659,7 +697,7 @@ def read_snapshot(path: Path) -> Any:
             command.client,
             command.sequence,
             *command.since,
-            *map(bytes.decode, command.argv or command.reply or ()),
+            *(word[:100].decode() for word in command.argv or command.reply or ()),
         ]
         for places in machine.blocked.by_origin.values()
         for command in places.values()
@@ -692,6 +730,7 @@ def read_snapshot(path: Path) -> Any:
             for name, plugin in machine.plugins.by_name.items()
         },
         "lineage": json.loads(msgspec.json.encode(machine.lineage.current)) if machine.lineage.packed() else None,
+        "kept_replies": machine.blocked.unconfirmed_bytes and read_kept_replies(machine),
         "origins": machine.origins.last,
         "shards": _shard_state(machine),
         "history": _history(machine),
@@ -883,6 +922,7 @@ READERS = {
     "progress": read_progress,
     "orders": read_shard_orders,
     "transactions": read_transaction_entry,
+    "replies": lambda path: read_kept_replies(machine_with_kept_replies(path.read_bytes())),
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
 """The reader for each golden file, keyed by the first word of its name."""
@@ -967,6 +1007,10 @@ def current() -> Iterator[tuple[str, Any]]:
     yield "snapshot-1-state-6-cluster-10-transactions", write_transaction_snapshot
     yield f"transactions-{V11}", lambda path: path.write_bytes(transaction_entry(V11))
     yield "snapshot-1-state-6-cluster-11-transactions", lambda path: write_transaction_snapshot(path, V11)
+    kept = kept_replies_entries()[1]
+    yield f"replies-{V11}", lambda path: path.write_bytes(kept)
+    name = "snapshot-1-state-6-cluster-11-replies"
+    yield name, lambda path: write_machine_snapshot(path, machine_with_kept_replies(kept))
     yield f"orders-{V10}-history", write_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())

@@ -200,6 +200,11 @@ def transaction_group(order: TransactionOrder, allowance: int = 0) -> Group:
     return control_group(TRANSACTIONS, encode_msgpack(order), *([b"%d" % allowance] if allowance else ()))
 
 
+def limits_replies(args: list[bytes]) -> bool:
+    """Return whether the arguments of a logged order hold an allowance or ``Forget``, without decoding a large part."""
+    return len(args) > 1 or any(arg.startswith(encode_msgpack(Forget.__name__), 1) for arg in args)
+
+
 def decode_order(data: bytes) -> TransactionOrder:
     """Decode the argument of a logged order. Raises CommandError."""
     try:

@@ -20,6 +20,8 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import settings_group
 from raftkv.machine.modes import modes_group
 from raftkv.machine.required_versions import command_requirement, group_requirement
+from raftkv.machine.sessions import RENEW, SENT, SESSIONS
+from raftkv.machine.shards.transaction_orders import Commit, Forget, TransactionId, transaction_group
 from raftkv.machine.snapshot import SnapshotHeader, encode_header
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.versions import LATEST
@@ -182,3 +184,10 @@ def test_a_new_option_needs_its_version_wherever_the_command_is(monkeypatch):
         idempotent_group(b"u", b"n", b"f", [argv], database=0, proto=2, window_ms=1, capacity=1),
     ):
         assert group_requirement(group) == (8, "SET LATER")
+
+
+def test_the_later_records_of_sessions_and_transactions_need_version_11():
+    commit = Commit(TransactionId(b"Forget", 1, 1))
+    old = [control_group(SESSIONS, RENEW), transaction_group(commit)]
+    new = [control_group(SESSIONS, SENT), transaction_group(commit, 1), transaction_group(Forget([commit.id]))]
+    assert [group_requirement(group).version for group in old + new] == [10, 10, 11, 11, 11]

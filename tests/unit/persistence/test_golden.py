@@ -24,12 +24,14 @@ from chaos.tier import MemoryEngine
 from persistence.files import OsFiles
 from persistence.snapshots import SnapshotContent
 from persistence.wal import Log
+from raftkv.machine.machine import StateMachine
 from raftkv.offline.entries import explain
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.digest import digest_of
 from raftkv.store.dump_format import EXTENSIONS_VERSION
 from raftkv.store.loader import load
 from raftkv.store.value_types.registry import newest_snapshot_version
+from raftkv.versions import V10
 from tests.golden import write
 
 GOLDEN = Path(write.__file__).parent
@@ -136,7 +138,9 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
         "eventual-4",
         "orders-7",
         "orders-10",
+        "replies-11",
         "transactions-10",
+        "transactions-11",
         "log-1",
         "log-2",
         "identity-1",
@@ -156,3 +160,12 @@ def image(path: Path) -> dict[str, bytes]:
 
 def content(path: Path) -> bytes:
     return b"".join(SnapshotContent(OsFiles().open_read(str(path))))
+
+
+def test_cluster_version_10_keeps_none_of_the_state_that_bounds_replies():
+    machine = StateMachine()
+    for index, entry in enumerate(write.kept_replies_entries(), 9):
+        machine.apply(index, entry[:1] + bytes([V10]) + entry[2:])
+    for mark in ("Trial(", "FROM-REPLY", "None, -1,", "(-1, "):
+        assert mark in "".join(expected("replies-11"))
+        assert mark not in "".join(write.read_kept_replies(machine))
