@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 COST: Final = 15
@@ -26,39 +26,41 @@ def is_hash(text: bytes) -> bool:
 
 def is_slow(stored: bytes) -> bool:
     """Return whether verifying a password against this hash is too slow to run on the event loop."""
-    return bool(_method(stored))
+    return bool(method_of(stored))
 
 
-def hash_password(password: bytes, existing: Sequence[bytes], salt: bytes) -> bytes:
+def hash_password(password: bytes, existing: Iterable[bytes], salt: bytes) -> bytes:
     """Hash a password for storage.
 
     A scrypt hash reuses the salt of the user's ``existing`` hashes, so a login runs scrypt only once however many
     passwords the user has. ``salt`` is used if there is no salt to reuse.
     """
     if _HEX.fullmatch(password):
-        return _derive(password, b"")
+        return derive(password, b"")
     prefix = b"scrypt:%d:" % COST
-    method = next((_method(item) for item in existing if item.startswith(prefix)), prefix + salt.hex().encode())
-    return _derive(password, method)
+    method = next((method_of(item) for item in existing if item.startswith(prefix)), prefix + salt.hex().encode())
+    return derive(password, method)
 
 
 def matching_hashes(password: bytes, stored: Iterable[bytes]) -> list[bytes]:
     """Return the hashes in ``stored`` that match the password."""
     stored = list(stored)
-    derived = {method: _derive(password, method) for method in set(map(_method, stored))}
-    return [item for item in stored if hmac.compare_digest(item, derived[_method(item)])]
+    derived = {method: derive(password, method) for method in set(map(method_of, stored))}
+    return [item for item in stored if hmac.compare_digest(item, derived[method_of(item)])]
 
 
 def same_secret(given: bytes, expected: bytes) -> bool:
     """Compare two secrets in time that depends on neither the content nor the length of ``expected``."""
-    return hmac.compare_digest(_derive(given, b""), _derive(expected, b""))
+    return hmac.compare_digest(derive(given, b""), derive(expected, b""))
 
 
-def _method(stored: bytes) -> bytes:
+def method_of(stored: bytes) -> bytes:
+    """Return the algorithm, cost and salt of a hash, or nothing for SHA-256."""
     return stored.rpartition(b":")[0]
 
 
-def _derive(password: bytes, method: bytes) -> bytes:
+def derive(password: bytes, method: bytes) -> bytes:
+    """Hash a password by a result of :func:`method_of`."""
     digest = hashlib.sha256(password).hexdigest().encode()
     if not method:
         return digest

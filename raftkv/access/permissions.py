@@ -187,6 +187,7 @@ class _SelectorChecker:
         self._selector = selector
         self._keys = [(_matcher(pattern), uses) for pattern, uses in selector.keys]
         self._channels = [_matcher(pattern) for pattern in selector.channels]
+        self._prefixes: dict[int, tuple[bytes, ...]] = {}
         self._arguments: dict[str, set[bytes] | None] = {name: set() for name in UNRESTRICTED_ONLY}
 
     def refusal(self, command: Command, argv: Argv) -> Refusal | None:
@@ -259,8 +260,10 @@ class _SelectorChecker:
         """Return the prefix of each key pattern of the form ``prefix*`` for which the selector grants the ``needed``
         access (READ, WRITE or both).
         """
-        fitting = (pattern for pattern, uses in self._selector.keys if uses & needed == needed)
-        return tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
+        if needed not in self._prefixes:
+            fitting = (pattern for pattern, uses in self._selector.keys if uses & needed == needed)
+            self._prefixes[needed] = tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
+        return self._prefixes[needed]
 
     def has_key(self, key: bytes, needed: int) -> bool:
         """Return whether the selector grants the ``needed`` access to ``key``."""

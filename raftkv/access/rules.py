@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Final, TypeAlias
 
-from msgspec.structs import replace
-
-from raftkv.access.passwords import SALT_BYTES, hash_password, is_hash, matching_hashes
+from raftkv.access.passwords import SALT_BYTES, derive, hash_password, is_hash, method_of
 from raftkv.access.roles import ROLES
 from raftkv.access.users import ALL_CHANNELS, ALL_KEYS, READ, WRITE, Selector, User
 from raftkv.commands.args import printable_arg
@@ -55,13 +54,13 @@ def parse_user_name(word: bytes) -> str:
 
 def apply_rules(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
     """Return the user with the rules applied. Slow if the rules contain passwords. Raises CommandError."""
-    user = replace(user, secret=user.secret or entropy(SALT_BYTES))
+    secret, draft = user.secret or entropy(SALT_BYTES), _UserDraft(user)
     for rule in _join_selectors(rules):
         try:
-            user = _with_rule(user, rule, entropy)
+            draft.apply(rule, entropy)
         except RuleError as error:
             raise CommandError(f"Error in ACL SETUSER modifier '{_redact(rule)}': {error.message}") from None
-    return user
+    return draft.finish(secret)
 
 
 def _redact(rule: bytes) -> str:
@@ -82,46 +81,60 @@ def _join_selectors(rules: Sequence[bytes]) -> Iterator[bytes]:
         yield b" ".join(parts)
 
 
-def _with_rule(user: User, rule: bytes, entropy: Entropy) -> User:
-    word = rule.lower()
-    if word in _IGNORED_RULES:
-        return user
-    if word in {b"on", b"off"}:
-        return replace(user, enabled=word == b"on")
-    if word in {b"nopass", b"resetpass"}:
-        return replace(user, nopass=word == b"nopass", passwords=())
-    if word == b"reset":
-        return User(secret=user.secret)
-    if word == b"clearselectors":
-        return replace(user, selectors=user.selectors[:1])
-    if word.startswith(b"role:"):
-        role = ROLES.get(word[5:].decode(errors="replace"))
-        if role is None:
-            raise RuleError(f"the roles are {', '.join(ROLES)}")
-        return replace(user, selectors=(role,))
-    if rule[:1] in b"><#!":
-        return _with_password(user, rule[:1], rule[1:], entropy)
-    words = rule[1:-1].split() if rule.startswith(b"(") else [rule]
-    for item in words:
-        _check_names(item.lower())
-    if rule.startswith(b"("):
-        return replace(user, selectors=(*user.selectors, extend_selector(Selector(), words)))
-    return replace(user, selectors=(extend_selector(user.selectors[0], words), *user.selectors[1:]))
+class _UserDraft:
+    """A user that rules change in place, so that a rule costs the same however many came before it."""
 
+    def __init__(self, user: User) -> None:
+        self._check_names = cache(_check_names)  # a category takes a walk through all commands
+        self._load(user)
 
-def _with_password(user: User, mark: bytes, text: bytes, entropy: Entropy) -> User:
-    if mark in b"#!" and not is_hash(text):
-        raise RuleError(
-            "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
-        )
-    if mark in b">#":
-        new = text if mark == b"#" else hash_password(text, user.passwords, entropy(SALT_BYTES))
-        return replace(user, nopass=False, passwords=tuple(dict.fromkeys((*user.passwords, new))))
-    gone = [text] if mark == b"!" else matching_hashes(text, user.passwords)
-    left = tuple(password for password in user.passwords if password not in gone)
-    if left == user.passwords:
-        raise RuleError("The password you are trying to remove from the user does not exist")
-    return replace(user, passwords=left)
+    def _load(self, user: User) -> None:
+        self._enabled, self._nopass = user.enabled, user.nopass
+        self._passwords, self._methods = dict.fromkeys(user.passwords), {*map(method_of, user.passwords)}
+        self._root, self._others = _SelectorDraft(user.selectors[0]), [*user.selectors[1:]]
+
+    def finish(self, secret: bytes) -> User:
+        return User(self._enabled, self._nopass, tuple(self._passwords), (self._root.finish(), *self._others), secret)
+
+    def apply(self, rule: bytes, entropy: Entropy) -> None:
+        word = rule.lower()
+        if word in {b"on", b"off"}:
+            self._enabled = word == b"on"
+        elif word in {b"nopass", b"resetpass"}:
+            self._nopass, self._passwords, self._methods = word == b"nopass", {}, set()
+        elif word == b"reset":
+            self._load(User())
+        elif word == b"clearselectors":
+            self._others = []
+        elif word.startswith(b"role:"):
+            if (role := ROLES.get(word[5:].decode(errors="replace"))) is None:
+                raise RuleError(f"the roles are {', '.join(ROLES)}")
+            self._root, self._others = _SelectorDraft(role), []
+        elif rule.startswith((b">", b"<", b"#", b"!")):
+            self._apply_password(rule[:1], rule[1:], entropy)
+        elif rule.startswith(b"("):
+            for item in word[1:-1].split():
+                self._check_names(item)
+            self._others.append(extend_selector(Selector(), rule[1:-1].split()))
+        elif word not in _IGNORED_RULES:
+            self._check_names(word)
+            self._root.apply(rule)
+
+    def _apply_password(self, mark: bytes, text: bytes, entropy: Entropy) -> None:
+        if mark in b"#!" and not is_hash(text):
+            raise RuleError(
+                "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+            )
+        if mark in b">#":
+            new = text if mark == b"#" else hash_password(text, self._passwords, entropy(SALT_BYTES))
+            self._nopass, self._passwords[new] = False, None
+            self._methods.add(method_of(new))
+            return
+        hashes = [text] if mark == b"!" else [derive(text, method) for method in self._methods]
+        if not any(item in self._passwords for item in hashes):
+            raise RuleError("The password you are trying to remove from the user does not exist")
+        for item in hashes:
+            self._passwords.pop(item, None)
 
 
 def _check_names(rule: bytes) -> None:
@@ -157,7 +170,23 @@ def extend_selector(selector: Selector, rules: Sequence[bytes]) -> Selector:
 
     Command names are not validated, so the result is the same on every replica regardless of its version.
     """
-    for given in rules:
+    draft = _SelectorDraft(selector)
+    for rule in rules:
+        draft.apply(rule)
+    return draft.finish()
+
+
+class _SelectorDraft:
+    """A selector that rules change in place."""
+
+    def __init__(self, selector: Selector) -> None:
+        self._commands = {rule[1:]: rule for rule in selector.commands}
+        self._keys, self._channels = dict(selector.keys), dict.fromkeys(selector.channels)
+
+    def finish(self) -> Selector:
+        return Selector(tuple(self._commands.values()), tuple(self._keys.items()), tuple(self._channels))
+
+    def apply(self, given: bytes) -> None:
         rule = _ALIASES.get(given.lower(), given)
         word = rule.lower()
         if _has_spaces(rule):
@@ -165,41 +194,35 @@ def extend_selector(selector: Selector, rules: Sequence[bytes]) -> Selector:
         if len(rule) > PATTERN_BYTES_MAX:
             raise RuleError(f"a rule may have {PATTERN_BYTES_MAX} bytes")
         if word == b"resetkeys":
-            selector = replace(selector, keys=())
+            self._keys = {}
         elif word == b"resetchannels":
-            selector = replace(selector, channels=())
+            self._channels = {}
         elif rule.startswith((b"~", b"%")):
-            selector = replace(selector, keys=_with_keys(selector.keys, rule))
+            self._add_keys(rule)
+        elif rule == b"&*":
+            self._channels = dict.fromkeys(ALL_CHANNELS)
         elif rule.startswith(b"&"):
-            selector = replace(selector, channels=_with_channels(selector.channels, rule[1:]))
+            if b"*" in self._channels:
+                raise _after_wildcard_error("channels", "channels")
+            self._channels[rule[1:]] = None
         elif rule.startswith((b"+", b"-")):
-            before = () if word[1:] == b"@all" else selector.commands
-            selector = replace(selector, commands=(*(item for item in before if item[1:] != word[1:]), word))
+            if word[1:] == b"@all":
+                self._commands = {}
+            self._commands.pop(word[1:], None)  # the rule moves to the end
+            self._commands[word[1:]] = word
         else:
             raise RuleError(_SYNTAX)
-    return selector
 
-
-def _with_keys(keys: tuple[tuple[bytes, int], ...], rule: bytes) -> tuple[tuple[bytes, int], ...]:
-    if rule == b"~*":
-        return ALL_KEYS
-    if keys == ALL_KEYS:
-        raise _after_wildcard_error("keys", "patterns")
-    marks, tilde, pattern = rule.partition(b"~")
-    letters = marks[1:].upper() if marks else b"RW"
-    if not tilde or not letters or letters.strip(b"RW"):
-        raise RuleError(_SYNTAX)
-    found = dict(keys)
-    found[pattern] = found.get(pattern, 0) | READ * (b"R" in letters) | WRITE * (b"W" in letters)
-    return ALL_KEYS if ALL_KEYS[0] in found.items() else tuple(found.items())
-
-
-def _with_channels(channels: tuple[bytes, ...], pattern: bytes) -> tuple[bytes, ...]:
-    if pattern == b"*":
-        return ALL_CHANNELS
-    if channels == ALL_CHANNELS:
-        raise _after_wildcard_error("channels", "channels")
-    return tuple(dict.fromkeys((*channels, pattern)))
+    def _add_keys(self, rule: bytes) -> None:
+        if rule != b"~*" and ALL_KEYS[0] in self._keys.items():
+            raise _after_wildcard_error("keys", "patterns")
+        marks, tilde, pattern = rule.partition(b"~")
+        letters = marks[1:].upper() if marks else b"RW"
+        if not tilde or not letters or letters.strip(b"RW"):
+            raise RuleError(_SYNTAX)
+        self._keys[pattern] = self._keys.get(pattern, 0) | READ * (b"R" in letters) | WRITE * (b"W" in letters)
+        if ALL_KEYS[0] in self._keys.items():
+            self._keys = dict(ALL_KEYS)
 
 
 def _after_wildcard_error(kind: str, items: str) -> RuleError:

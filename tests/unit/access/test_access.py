@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
+import tracemalloc
 from types import SimpleNamespace
 
 import pytest
@@ -216,3 +217,23 @@ def test_flood_of_denials_is_bounded_and_rotates_no_change_away(tmp_path, monkey
     assert len(kept.recent) == 5
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 5000
     assert [item["user"] for item in asyncio.run(kept.read("changes", 10))] == ["ada"]
+
+
+@pytest.mark.parametrize("forms", ["~%d", "&%d", "+select|%d", "(~%d)", "#%064d !%064d", ">%064d <%064d"])
+def test_a_rule_does_not_copy_the_earlier_ones(monkeypatch, forms):
+    rules, copied = [form % number for form in forms.encode().split() for number in range(2000)], []
+
+    def measured(given):
+        for rule in given:
+            tracemalloc.reset_peak()
+            before = tracemalloc.get_traced_memory()[0]
+            yield rule
+            copied.append(tracemalloc.get_traced_memory()[1] - before)
+
+    monkeypatch.setattr("raftkv.access.rules._join_selectors", measured)
+    tracemalloc.start()
+    try:
+        apply_rules(User(), rules, secrets.token_bytes)
+    finally:
+        tracemalloc.stop()
+    assert 0 < sum(copied) < 4000 * len(rules)
