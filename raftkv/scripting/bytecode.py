@@ -132,9 +132,9 @@ def _read_guard(
 
 @versioned
 def _store_object_key(_version: int, free: int, load_value: int, skipped: int) -> list[int]:
-    """Complete the call of a ``SETTABLE`` guard, and skip instructions if it has stored the value."""
-    call = [load_value, _abc(_CALL, free, 4, 2)]
-    return call + _if_set(free, [_abx(_JMP, 0, _NO_JUMP + skipped)])
+    """Complete the call of a ``SETTABLE`` guard, make the call that it returns, if any, and then skip instructions."""
+    call = [load_value, _abc(_CALL, free, 4, 5)]
+    return call + _if_set(free, [_abc(_CALL, free, 4, 1), _abx(_JMP, 0, _NO_JUMP + skipped)])
 
 
 def _target(pc: int, word: int) -> int:

@@ -76,3 +76,23 @@ def test_a_table_is_resized_at_the_same_moment_in_every_run(remove):
     old, new = Replica(V10), Replica(LATEST)
     assert len({old.eval(script) for _ in range(10)}) > 1
     assert len({new.eval(script) for _ in range(10)}) == 1
+
+
+def test_the_caller_of_newindex_is_the_script():
+    script = """local t = setmetatable({}, {__newindex = function() error('closed', 2) end})
+    return select(2, pcall(function() t[{}] = 1 end))"""
+    assert Replica(LATEST).eval(script) == b"user_script:2: closed"
+
+
+@pytest.mark.parametrize("setup", ["", "local other = {[key] = 1}"])
+def test_next_refuses_an_object_that_was_never_a_key_of_the_table(setup):
+    script = f"local t, key = {{[{{}}] = 1}}, {{}} {setup} return select(2, pcall(next, t, key))"
+    assert Replica(LATEST).eval(script) == b"invalid key to 'next'"
+
+
+def test_a_traversal_continues_from_a_removed_key_after_another_traversal():
+    script = """local t, count = {}, 0
+    for n = 1, 9 do t[{}] = n end
+    for key in pairs(t) do t[key], count = nil, count + 1 next(t) end
+    return count"""
+    assert Replica(LATEST).eval(script) == 9

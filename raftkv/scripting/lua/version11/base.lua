@@ -20,7 +20,7 @@ end
 
 local function object_of(key) return type(key) == "number" and objects[key / SCALE + OFFSET] end
 
--- The guards of `table[key]` (bytecode.py) return true if they have done the instruction's work.
+-- The guard of `table[key]` (bytecode.py) returns true if it has done the instruction's work.
 local function get(table, key)
   if not serials[key] then return end
   key = stored_key(key)
@@ -45,7 +45,8 @@ local function key_to_store(table, key)
   return stored_key(key)
 end
 
--- Lua cannot be left to call __newindex, because it first reserves a slot for the key.
+-- Lua cannot be left to call __newindex, because it first reserves a slot for the key. This guard returns the call that
+-- stores the value, so that its caller is the script, as `error(message, 2)` expects.
 local function set(table, key, value)
   if type(table) ~= "table" then return end
   local stored = key_to_store(table, key)
@@ -54,11 +55,9 @@ local function set(table, key, value)
     local target = meta and rawget(meta, "__newindex")
     if target == nil or rawget(table, stored) ~= nil then
       if value == nil then core.note_removal(table) end
-      rawset(table, stored, value)
-      return true
+      return rawset, table, stored, value
     elseif type(target) == "function" then
-      target(table, key, value)
-      return true
+      return target, table, key, value
     elseif type(target) ~= "table" then
       fail("attempt to index a " .. type(target) .. " value")
     end
@@ -88,6 +87,7 @@ local sorted_stored_keys, next_stored = sorted_keys, sorted_next
 
 -- Objects come last.
 function sorted_keys(table, current)
+  if object_of(current) then next(table, current) end -- fails unless it has been a key
   local order, keys, last = sorted_stored_keys(table, current), {}, {}
   for _, key in ipairs(order.keys) do
     local list = object_of(key) and last or keys
@@ -100,6 +100,7 @@ function sorted_keys(table, current)
 end
 
 function sorted_next(table, key)
+  if KEY_GUARDS[type(key)] then serial_of(key) end
   local found, value = next_stored(table, stored_key(key))
   if found == nil then return nil end
   return object_of(found) or found, value
