@@ -230,11 +230,17 @@ def _run_on_owner(log: _Log, machines: Sequence[StateMachine], group: Group) -> 
 
 
 def _keyed_commands(step: Step) -> Iterator[tuple[int, Argv]]:
-    """Yield the commands whose effect depends on their keys alone, with their database."""
+    """Yield the commands whose effect depends on their keys alone, with their database. Whether keys may be in several
+    slots also depends on the progress of the first move.
+    """
     for group in step.groups:
         for argv in commands_in(group) if group.kind in {batch.PLAIN, batch.TXN} else ():
             command = data_command(argv)
-            if command is not None and command.group != "scripting" and command.keys_of(argv):
+            if (
+                command is not None
+                and command.group != "scripting"
+                and len({*map(key_slot, command.keys_of(argv))}) == 1
+            ):
                 yield group.database, argv
 
 
