@@ -173,6 +173,9 @@ class Branches(Extension):
     def in_use_reason(self, database: int, /) -> str | None:
         return self._role(database)
 
+    def shares_values(self, database: int, /) -> bool:
+        return self.in_use_reason(database) is not None
+
     def swap_veto(self, database: int, /) -> str | None:
         return self._role(database)
 

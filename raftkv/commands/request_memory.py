@@ -36,9 +36,6 @@ WRITE_BYTES: Final = 96
 """What each write leaves behind for its undo and its notifications, besides the key's name."""
 UNCHECKED_ELEMENTS_MAX: Final = 16_384
 """More than fit into a reply of the fast path, which asks no budget."""
-_GROWING_NAMES: Final = "HEXPIRE HEXPIREAT HGETEX HPEXPIRE HPEXPIREAT RENAME RENAMENX SMOVE XAUTOCLAIM XCLAIM XNACK"
-GROWING_COMMANDS: Final = frozenset(_GROWING_NAMES.split())
-"""These can multiply the data, although they lack Redis' ``denyoom`` flag. XREADGROUP checks that by itself."""
 _DEFINITIONS_SHARE: Final = 4
 _PREPAID_SHARE: Final = 8
 _SPILLED_SHARE: Final = 2
@@ -171,7 +168,7 @@ def check_growth(memory: RequestMemory | None) -> None:
     if memory is not None and not memory.may_grow:
         raise LimitError(
             "the data is so far above 'maxmemory' that the node's RAM can hold no more, so nothing was changed. Delete "
-            "keys, acknowledge pending stream entries, or give the nodes more RAM",
+            "keys or branches, acknowledge pending stream entries, or give the nodes more RAM",
             code="OOM",
         )
 

@@ -24,7 +24,7 @@ from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.index_costs import has_search_indexes
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
-from raftkv.commands.request_memory import GROWING_COMMANDS, RequestMemory, check_growth, new_budget
+from raftkv.commands.request_memory import RequestMemory, check_growth, new_budget
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space
@@ -44,6 +44,9 @@ CHARGES_KEPT: Final = 16
 The limit keeps the next check cheap.
 """
 _SHORT_ARGS_MAX: Final = 16
+_GROWING_NAMES: Final = "HEXPIRE HEXPIREAT HGETEX HPEXPIRE HPEXPIREAT RENAME RENAMENX SMOVE XAUTOCLAIM XCLAIM XNACK"
+_GROWING: Final = frozenset(_GROWING_NAMES.split())
+"""These can multiply the data, although they lack Redis' ``denyoom`` flag. XREADGROUP checks that by itself."""
 
 Run: TypeAlias = Callable[[Context, Argv], Reply]
 Evict: TypeAlias = Callable[[Context, int], int]
@@ -67,6 +70,15 @@ def tracked_commands() -> dict[bytes, Growth]:
         for command in (top, *top.subcommands.values())
         if command.growth is not None and command.growth is not Growth.PROPORTIONAL
     }
+
+
+def may_add_data(context: Context, command: Command) -> bool:
+    """Return whether a write can add much. Even the removal of an element copies a collection that a branch shares."""
+    if takes_space(command) or command.name in _GROWING:
+        return True
+    if command.group in {"generic", "string", "scripting", "raft"} or not (command.keys[0] or command.key_finder):
+        return False
+    return any(extension.shares_values(context.db_index) for extension in context.keyspace.extensions.values())
 
 
 class GrowthLimit:
@@ -268,7 +280,7 @@ class GrowthLimit:
                 self._charge_arguments(context, command, argv)
             return reply
         added_before = context.added_bytes
-        if not memory.may_grow and (takes_space(command) or command.name in GROWING_COMMANDS):
+        if not memory.may_grow and may_add_data(context, command):
             check_growth(memory)
         memory.require(size)
         keys = [] if growth is Growth.RENAME else _written_keys(context, argv)

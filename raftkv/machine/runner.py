@@ -18,13 +18,13 @@ from raftkv.commands import atomicity
 from raftkv.commands.blocking import can_undo
 from raftkv.commands.held_values import admit_values
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
-from raftkv.commands.request_memory import GROWING_COMMANDS, check_growth, new_budget
+from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
-from raftkv.machine.growth import GrowthLimit
+from raftkv.machine.growth import GrowthLimit, may_add_data
 from raftkv.machine.results import (
     ERROR_LENGTH_MAX,
     NOT_RUN,
@@ -168,7 +168,7 @@ class Runner:
             for name, command in TABLE.items()
             if command.scope == "data"
             and not command.subcommands
-            and (self._accepts_writes or not (takes_space(command) or command.name in GROWING_COMMANDS))
+            and (self._accepts_writes or not (takes_space(command) or (self.full and command.write)))
         }
         """Handler and arity of the commands without subcommands, by common spellings: one lookup on the hot path."""
         self._direct = {name: (CURRENT.get(rule, rule), arity) for name, (rule, arity) in self._versioned.items()}
@@ -354,7 +354,7 @@ class Runner:
             return self.refusal
         if context.out_of_memory and takes_space(command):
             return OutOfMemoryError()
-        if context.out_of_memory and command.name in GROWING_COMMANDS:
+        if context.out_of_memory and command.write and may_add_data(context, command):
             check_growth(context.memory or new_budget(context))
         if command.scope == "data":
             gate = context.keyspace.write_gate

@@ -153,7 +153,7 @@ def run_admitted(
 
 def may_be_refused(context: Context, commands: Sequence[Argv], reply_bytes_max: int) -> bool:
     """Return False if nothing can refuse an admitted transaction, which then needs no savepoint."""
-    if context.keyspace.write_gate is not None:
+    if context.keyspace.write_gate is not None or (context.out_of_memory and context.keyspace.extensions):
         return True
     if not reply_bytes_max and ((limits := context.keyspace.job_limits) is None or not limits.command_bytes_max):
         return not PLAIN_COMMANDS.issuperset(map(_NAME, commands))

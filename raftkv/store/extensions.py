@@ -174,6 +174,10 @@ class Extension(ABC):
         """Return why FLUSHDB must not empty a database, with the remedy, or None if it may."""
         return None
 
+    def shares_values(self, _database: int, /) -> bool:
+        """Return whether an edit in a database may have to copy its value first."""
+        return False
+
     def swap_veto(self, _database: int, /) -> str | None:
         """Return why SWAPDB must not move a database, with the remedy, or None if it may."""
         return None

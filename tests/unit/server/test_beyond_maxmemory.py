@@ -10,6 +10,7 @@ from raftkv.access.users import User
 from raftkv.errors import CommandError
 from raftkv.machine.users import change_group
 from raftkv.versions import LATEST, V10
+from tests.unit.machine.test_growth import transaction
 from tests.unit.server.test_memory import Node, commands
 
 MAXMEMORY, SPARE = 400_000, 1_000_000
@@ -75,6 +76,17 @@ def test_a_consumer_can_still_finish_its_pending_entries():
         pair.run(line)
     ((_, entries),) = pair.run("XREADGROUP GROUP g0 c STREAMS stream 0")[0]
     assert pair.run([b"XACK", b"stream", b"g0", *(entry[0] for entry in entries)]) == [600]
+
+
+def test_removals_stop_copying_what_branches_share():
+    pair = Pair()
+    pair.run("SADD set " + " ".join(numbered("member#", 3000)), *numbered("BRANCH.CREATE b#", 15))
+    for database in range(1, 16):
+        pair.leader.lead(commands("SPOP set", database=database), followers=[pair.follower])
+    assert pair.leader.budget.used - MAXMEMORY < SPARE
+    pair.check_refused("SPOP set")
+    assert pair.leader.lead(transaction("DEL k0", "SREM set 0"), followers=[pair.follower])[0].code == "EXECABORT"
+    assert pair.run("DEL k0", *numbered("BRANCH.DROP b#", 15), "SREM set 0") == [1] * 17
 
 
 SCHEMA = json.dumps({"properties": dict.fromkeys("abcdefghij", True)}).replace(" ", "")
