@@ -13,8 +13,8 @@
   and :func:`run_each` and :func:`run_sessions` do the same for the input of many clients and for session requests;
 * :func:`has_prefix` matches a key against a key filter, whose keys those three leave to the general path;
 * :func:`read_groups` decodes the common parts of a log entry;
-* :func:`split_replies` and :func:`decode_scalars` take encoded replies apart, and :func:`encode_reply` encodes the
-  reply of a Python handler;
+* :func:`split_replies` and :func:`decode_scalars` take encoded replies apart, :func:`total_length` measures them, and
+  :func:`encode_reply` encodes the reply of a Python handler;
 * :func:`split_by_shard` and :func:`merge_replies` divide a pipeline among shards and put its replies back in order,
   and :func:`advance_replies` finds where replies end;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
@@ -106,6 +106,7 @@ try:
         split_by_shard,
         split_replies,
         stream_node,
+        total_length,
         unseal_entries,
         use_slabs,
         weigh,
@@ -144,6 +145,7 @@ except ImportError:
         set_lazy_queue,
         split_replies,
         stream_node,
+        total_length,
         use_slabs,
         write_replies,
     )
@@ -211,6 +213,7 @@ __all__ = [
     "split_by_shard",
     "split_replies",
     "stream_node",
+    "total_length",
     "unseal_entries",
     "use_slabs",
     "weigh",

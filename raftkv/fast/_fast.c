@@ -26,6 +26,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("advance_replies", advance_replies, METH_VARARGS),
     METHOD("encode_reply", encode_reply, METH_FASTCALL),
     METHOD("decode_scalars", decode_scalars, METH_O),
+    METHOD("total_length", total_length, METH_O),
     METHOD("database_parts", database_parts, METH_FASTCALL),
     METHOD("run", run, METH_FASTCALL),
     METHOD("run_each", run_each, METH_FASTCALL),

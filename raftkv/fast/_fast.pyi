@@ -27,6 +27,7 @@ from raftkv.fast.plain import scan_groups as scan_groups
 from raftkv.fast.plain import set_lazy_queue as set_lazy_queue
 from raftkv.fast.plain import split_replies as split_replies
 from raftkv.fast.plain import stream_node as stream_node
+from raftkv.fast.plain import total_length as total_length
 from raftkv.fast.plain import use_slabs as use_slabs
 from raftkv.fast.plain import write_replies as write_replies
 from raftkv.fast.plain_accounting import MemoryAccounting as MemoryAccounting

@@ -115,5 +115,5 @@ PyObject *read_frames(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
     }
     if (PyErr_Occurred())
         Py_CLEAR(messages);
-    return messages ? Py_BuildValue("(Nn)", messages, (Py_ssize_t)(stream.at - start)) : NULL;
+    return messages ? pair_or_null(messages, PyLong_FromSsize_t(stream.at - start)) : NULL;
 }

@@ -62,3 +62,21 @@ static inline PyObject *pair_or_null(PyObject *first, PyObject *second)
     Py_XDECREF(second);
     return pair;
 }
+
+/* Fill a new tuple, stealing the references to its items. Return NULL if the tuple or an item is. */
+static inline PyObject *fill_tuple(PyObject *tuple, size_t count, PyObject *const *items)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (tuple && items[i]) {
+            PyTuple_SET_ITEM(tuple, i, items[i]);
+        } else {
+            Py_CLEAR(tuple);
+            Py_XDECREF(items[i]);
+        }
+    }
+    return tuple;
+}
+
+/* A tuple of new references. Py_BuildValue spends longer on its format than on the tuple. */
+#define COUNT_OF(...) (sizeof((PyObject *[]){__VA_ARGS__}) / sizeof(PyObject *))
+#define TUPLE_OF(...) fill_tuple(PyTuple_New(COUNT_OF(__VA_ARGS__)), COUNT_OF(__VA_ARGS__), (PyObject *[]){__VA_ARGS__})

@@ -184,6 +184,11 @@ def split_replies(data: Buffer, counts: list[int]) -> list[bytes] | None:
     return parts if at == len(data) else None
 
 
+def total_length(items: list[Any], /) -> int:
+    """Return the sum of the lengths of ``items``, or -1 unless all are bytes."""
+    return sum(map(len, items)) if {bytes}.issuperset(map(type, items)) else -1
+
+
 def decode_scalars(data: Buffer) -> list[str | int | bytes | None]:
     """Return the values of RESP2 replies, each a simple string, an integer, a bulk string or nil. Raises ValueError."""
     data, at = bytes(data), 0
@@ -254,12 +259,13 @@ def run_sessions(
 
 
 def read_groups(
-    _entry: Buffer, at: int, _new_group: Callable[..., Any], _new_run: Callable[..., Any], /
+    _entry: Buffer, at: int, _group_type: type[tuple[Any, ...]], _new_run: Callable[..., Any], /
 ) -> tuple[list[Any], int]:
     """Decode a log entry's groups from offset ``at`` on, as long as they are valid and of a common kind: independent
-    commands, in a session or not, WATCH, WAITING or ORDER. Return them and the offset of the next.
+    commands, in a session or not, a transaction without watches, WATCH, WAITING or ORDER. Return them and the offset of
+    the next.
 
-    ``_new_group`` takes the tuple of a group's fields, and ``_new_run`` takes (session, sequence, acknowledged). The
+    ``_group_type`` is the named tuple of a group, and ``_new_run`` takes (session, sequence, acknowledged). The
     Python version decodes nothing: :mod:`raftkv.machine.batch` defines the format.
     """
     return [], at

@@ -57,6 +57,18 @@ PyObject *split_replies(PyObject *Py_UNUSED(module), PyObject *args)
     return parts || PyErr_Occurred() ? parts : Py_NewRef(Py_None);
 }
 
+PyObject *total_length(PyObject *Py_UNUSED(module), PyObject *items)
+{
+    long long total = 0;
+    if (!PyList_Check(items))
+        return PyErr_Format(PyExc_TypeError, "expected a list");
+    for (Py_ssize_t i = 0; total >= 0 && i < PyList_GET_SIZE(items); i++) {
+        PyObject *item = PyList_GET_ITEM(items, i);
+        total = PyBytes_CheckExact(item) ? total + PyBytes_GET_SIZE(item) : -1;
+    }
+    return PyLong_FromLongLong(total);
+}
+
 /* Consume one RESP2 reply that is neither an array nor an error, and return its value. NULL for anything else. */
 static PyObject *read_scalar(const char **at, const char *end)
 {

@@ -290,7 +290,7 @@ PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_
         outcome = run_rows(&run, args[0], replies);
     replies_free(&run.replies);
     if (outcome != FAILED && !PyErr_Occurred())
-        return Py_BuildValue("(Nnn)", replies, run.size_change, run.misses);
+        return TUPLE_OF(replies, PyLong_FromSsize_t(run.size_change), PyLong_FromSsize_t(run.misses));
     Py_DECREF(replies);
     return NULL;
 }

@@ -35,16 +35,20 @@ static inline int summary_add(Summary *summary, PyObject *name, int writes)
     return 1;
 }
 
+int add_count(PyObject *counts, PyObject *name, Py_ssize_t times)
+{
+    PyObject *before = PyDict_GetItemWithError(counts, name);
+    PyObject *after = PyLong_FromSsize_t(times + (before ? PyLong_AsSsize_t(before) : 0));
+    int added = after && !PyDict_SetItem(counts, name, after);
+    Py_XDECREF(after);
+    return added;
+}
+
 int summary_tally(const Summary *summary, PyObject *counts)
 {
-    for (int i = 0; i < summary->distinct; i++) {
-        PyObject *before = PyDict_GetItemWithError(counts, summary->names[i]);
-        PyObject *after = PyLong_FromSsize_t(summary->times[i] + (before ? PyLong_AsSsize_t(before) : 0));
-        int failed = !after || PyDict_SetItem(counts, summary->names[i], after);
-        Py_XDECREF(after);
-        if (failed)
+    for (int i = 0; i < summary->distinct; i++)
+        if (!add_count(counts, summary->names[i], summary->times[i]))
             return 0;
-    }
     return 1;
 }
 

@@ -20,7 +20,8 @@ typedef struct {
     int needs_rights; /* whether a restricted user has sent a script */
 } Summary;
 
-/* Add the summary's counts to a dict of counts by name. Return false with an exception if memory runs out. */
+/* Add one count, or all those of a summary, to a dict of counts by name. Return false with an exception if memory runs out. */
+int add_count(PyObject *counts, PyObject *name, Py_ssize_t times);
 int summary_tally(const Summary *summary, PyObject *counts);
 
 /* Consume the data commands at *at, up to the first that is incomplete, unknown or not permitted. The caller must check

@@ -162,6 +162,9 @@ typedef struct {
     PyObject *lane, *clients, *rows, *sizes, *counts;
     Py_ssize_t bytes, commands;
     int kind;
+    /* Most rows have the same command, which is added to `counts` only once. Its name is borrowed, as in a Summary. */
+    PyObject *repeated;
+    Py_ssize_t repeats;
 } CommandBatch;
 
 typedef struct {
@@ -170,6 +173,8 @@ typedef struct {
     int batch_count;
     CommandBatch batches[BATCHES_MAX];
 } Classifier;
+
+static int close_batch(const CommandBatch *batch) { return !batch->repeated || add_count(batch->counts, batch->repeated, batch->repeats); }
 
 /* Return the batch that has room for a row. NULL if too many are open, or with an exception. */
 static CommandBatch *batch_for(Classifier *all, PyObject *lane, int kind, Py_ssize_t bytes, Py_ssize_t commands)
@@ -181,9 +186,9 @@ static CommandBatch *batch_for(Classifier *all, PyObject *lane, int kind, Py_ssi
         one++;
     if (one < end && one->bytes + bytes <= BATCH_BYTES && one->commands + commands <= BATCH_COMMANDS)
         return one;
-    if (one == all->batches + BATCHES_MAX)
+    if (one == all->batches + BATCHES_MAX || (one < end && !close_batch(one)))
         return NULL;
-    created = Py_BuildValue("(O[][][]i{})", lane, kind);
+    created = TUPLE_OF(Py_NewRef(lane), PyList_New(0), PyList_New(0), PyList_New(0), PyLong_FromLong(kind), PyDict_New());
     failed = !created || PyList_Append(all->found, created);
     Py_XDECREF(created);
     if (failed)
@@ -227,6 +232,16 @@ static PyObject *with_rights(const Classifier *all, const ClientSocket *client, 
     return wrapped;
 }
 
+/* Count the commands of a row. Return false with an exception. */
+static inline int count_row(CommandBatch *batch, const Summary *row)
+{
+    if (row->distinct != 1 || (batch->repeated && batch->repeated != row->names[0]))
+        return summary_tally(row, batch->counts);
+    batch->repeated = row->names[0];
+    batch->repeats += row->times[0];
+    return 1;
+}
+
 /* Add the client's input to a batch if it may run at once. Return whether it was added; the caller must check for an
  * exception. */
 static int join_batch(Classifier *all, ClientSocket *client, PyObject *input, double now)
@@ -249,7 +264,7 @@ static int join_batch(Classifier *all, ClientSocket *client, PyObject *input, do
     batch = batch_for(all, client->lane, summary.kind, bytes, summary.count);
     size = batch ? PyLong_FromSsize_t(summary.count) : NULL;
     joined = size && !PyList_Append(batch->clients, (PyObject *)client) && !PyList_Append(batch->rows, row) &&
-             !PyList_Append(batch->sizes, size) && summary_tally(&summary, batch->counts);
+             !PyList_Append(batch->sizes, size) && count_row(batch, &summary);
     Py_XDECREF(size);
     Py_DECREF(row);
     if (!joined)
@@ -318,6 +333,9 @@ static int read_all(Classifier *all, Arrival *arrivals, Py_ssize_t count, char *
             data += Py_MAX(arrivals[at].size, 0);
         }
     }
+    for (int i = 0; i < all->batch_count; i++)
+        if (!close_batch(&all->batches[i]))
+            return 0;
     return 1;
 }
 

@@ -200,7 +200,7 @@ def groups(entry: bytes | memoryview, at: int = _ENTRY_BYTES) -> list[Group]:
 
     Raises InvariantError if the entry is damaged.
     """
-    found, at = read_groups(entry, at, new_group, SessionRequest)
+    found, at = read_groups(entry, at, Group, SessionRequest)
     end = len(entry)
     while at < end:
         if at + _GROUP_BYTES > end:
@@ -216,8 +216,6 @@ def groups(entry: bytes | memoryview, at: int = _ENTRY_BYTES) -> list[Group]:
             raise InvariantError(msg)
         if kind == PLAIN:
             found.append(new_group((PLAIN, database, commands, entry[at : at + size], (), None, ())))
-        elif kind == TXN and (start := at + len(_NO_WATCHES)) <= at + size and entry[at:start] == _NO_WATCHES:
-            found.append(new_group((TXN, database, commands, entry[start : at + size], (), None, ())))  # saves calls
         else:
             found.append(_decode(kind, database, commands, entry[at : at + size]))
         at += size

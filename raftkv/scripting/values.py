@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any, Final, cast
 
 from raftkv.errors import CommandError
+from raftkv.fast import total_length
 from raftkv.protocol.replies import (
     BigNumber,
     ByProtocol,
@@ -29,7 +30,6 @@ from raftkv.protocol.sizes import LONG_TEXT, LongError, LongStatus
 OK, ERROR, ROW, ENDED, CHARGE, LIST = range(1, 7)
 """Type tags of values. The Lua files and native/calls.h use the same numbers."""
 _ROW_MAX: Final = 100
-_ONLY_BYTES: Final = frozenset({bytes})
 _PLAIN: Final = frozenset({bytes, int})
 _TABLE_ITEMS: Final = 10
 """How many items :func:`measure` counts for each Lua table that a reply needs, in addition to the table's contents."""
@@ -45,16 +45,19 @@ def measure(reply: Reply) -> tuple[int, int]:
     """Return the number of items in a reply and the total size of its strings in bytes."""
     if isinstance(reply, bytes):
         return 1, len(reply)
-    if isinstance(reply, ByProtocol):
-        return measure(reply.resp2)
-    if isinstance(reply, dict):
-        reply = [*reply, *reply.values()]
-    elif isinstance(reply, Pairs):
-        reply = list(chain.from_iterable(reply))
-    elif not isinstance(reply, list | tuple):
-        return 5, _text_bytes(str(reply)) if type(reply) in LONG_TEXT else 0
-    if _ONLY_BYTES.issuperset(map(type, reply)):
-        return _TABLE_ITEMS + len(reply), sum(map(len, reply))
+    if type(reply) is not list:
+        if isinstance(reply, dict):
+            reply = [*reply, *reply.values()]
+        elif isinstance(reply, ByProtocol):
+            return measure(reply.resp2)
+        elif isinstance(reply, Pairs):
+            reply = list(chain.from_iterable(reply))
+        elif isinstance(reply, tuple):
+            reply = list(reply)
+        elif not isinstance(reply, list):
+            return 5, _text_bytes(str(reply)) if type(reply) in LONG_TEXT else 0
+    if (size := total_length(reply)) >= 0:
+        return _TABLE_ITEMS + len(reply), size
     items, size = _TABLE_ITEMS, 0
     for item in reply:
         more_items, more_size = (1, len(item)) if type(item) is bytes else measure(item)

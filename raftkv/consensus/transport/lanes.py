@@ -39,6 +39,7 @@ from raftkv.consensus.transport.messages import (
     fragments,
     frame_bytes,
 )
+from raftkv.fast import total_length
 from raftkv.tls.transport import TlsTransport
 
 BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -116,7 +117,7 @@ class Outbound(asyncio.Protocol):
         if transport.is_closing():  # connection_lost has not run yet, and writing to a closed transport raises
             return False
         parts = encode(message)
-        if self.direct and sum(map(len, parts)) <= FRAGMENT_BYTES:
+        if self.direct and 0 <= total_length(parts) <= FRAGMENT_BYTES:
             self._write(b"".join(parts))
             return True
         unsent = transport.get_write_buffer_size()

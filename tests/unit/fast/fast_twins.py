@@ -20,7 +20,18 @@ from raftkv.commands.registry import TABLE, Context
 from raftkv.errors import InvariantError
 from raftkv.fast import plain
 from raftkv.machine import batch
-from raftkv.machine.batch import OPEN, ORDER, PLAIN, WAITING, WATCH, SessionRequest, encode_group, header
+from raftkv.machine.batch import (
+    OPEN,
+    ORDER,
+    PLAIN,
+    TXN,
+    WAITING,
+    WATCH,
+    SessionRequest,
+    WatchedKey,
+    encode_group,
+    header,
+)
 from raftkv.machine.batch import Group as LogGroup
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.runner import SCALAR_COMMANDS
@@ -208,6 +219,8 @@ class Twins:
         parts.insert(
             1, encode_group(LogGroup(rng.choice((WATCH, WAITING, ORDER)), 0, 1, encode_commands(commands[:1])))
         )
+        watches = (WatchedKey(0, b"k", 1),) * (rng.random() < 0.2)
+        parts.insert(1, encode_group(LogGroup(TXN, 0, 1, encode_commands(commands[:1]), watches)))
         play_entry(b"".join(parts), rng)
 
     def run_bytes(self, data: Buffer, proto: int, moment: int) -> None:
@@ -331,6 +344,8 @@ def play_replies(rng: Random) -> None:
     values = rng.choices((*scalars, 1.5, [], [[1, None], b"x"], {b"k": [2]}), k=rng.randint(0, 6))
     data, counts = exactly(encode_many(values, rng.choice((2, 3))), rng), [len(values) // 2, -(-len(values) // 2)]
     assert fast.split_replies(data, counts) == plain.split_replies(data, counts)
+    for items in (values, [value for value in values if type(value) is bytes]):
+        assert fast.total_length(items) == plain.total_length(items)
     with contextlib.suppress(ValueError):
         fast.decode_scalars(data)
     values = rng.choices(scalars, k=rng.randint(0, 6))

@@ -120,7 +120,8 @@ def test_a_full_batch_is_followed_by_another(form, row):
         for client in sockets.clients.values():
             client.lane = ONE
             sockets.far[client.socket].sendall(encode_commands(row))
-        assert [len(rows) for _, _, rows, *_ in sockets.read(form)[0]] == [2, 2, 1]
+        found = [(len(rows), counts) for _, _, rows, _, _, counts in sockets.read(form)[0]]
+        assert found == [(count, {row[0][0]: count * len(row)}) for count in (2, 2, 1)]
 
 
 @pytest.mark.parametrize("form", FORMS)
