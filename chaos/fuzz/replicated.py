@@ -54,6 +54,7 @@ class _Pipeline(NamedTuple):
     parsed: list[Argv] | None = None
     group: Group | None = None
     max_reply_bytes: int = 1 << 30
+    counts: dict[bytes, int] | None = None
 
 
 def _is_pipeline(group: Group) -> bool:

@@ -98,7 +98,6 @@ class GrowthLimit:
         "_on_full",
         "_one_key",
         "_reads",
-        "_run",
         "_runner",
         "_short_writes",
         "_taking_space",
@@ -108,13 +107,14 @@ class GrowthLimit:
         "charges",
         "grown",
         "in_transaction",
+        "run",
         "scripts",
         "untracked",
     )
 
     def __init__(self, runner: CommandRunner, run: Run, on_full: Callable[[], None]) -> None:
         self._runner = runner
-        self._run = run
+        self.run = run
         self._on_full = on_full
         self.ceiling: int | None = None
         """The limit for :attr:`grown`. None if memory is not limited, in which case nothing is counted."""
@@ -252,7 +252,7 @@ class GrowthLimit:
         """Execute a command, and count the bytes that it adds."""
         growth = None if argv[0] in self.untracked else self._tracked.get(argv[0].upper())
         if growth is _SCRIPT:
-            return self.measure_script(context, self._run, argv)
+            return self.measure_script(context, self.run, argv)
         # The other commands of a transaction may run on the fast path, which counts nothing.
         if context.meter is None and not (self.in_transaction and growth is not None):
             return self._count(context, argv, growth)
@@ -275,7 +275,7 @@ class GrowthLimit:
         indexes = database.collections is not None and (memory.tiers or has_search_indexes(database))
         if growth is None and size <= memory.room and not indexes:
             memory.room -= size
-            reply = self._run(context, argv)
+            reply = self.run(context, argv)
             if self._taking_space.get(argv[0], True) and not isinstance(reply, CommandError):
                 self._charge_arguments(context, command, argv)
             return reply
@@ -308,7 +308,7 @@ class GrowthLimit:
             return self.run_amplifying(context, argv)
         added_before = context.added_bytes
         keys = [key for owner, key in _written_keys(context, argv) if owner is context.db] if indexes else None
-        reply = self._run_indexing(context, argv, keys) if keys else self._run(context, argv)
+        reply = self._run_indexing(context, argv, keys) if keys else self.run(context, argv)
         if isinstance(reply, CommandError):
             return reply
         if growth is None:
@@ -365,7 +365,7 @@ class GrowthLimit:
         if is_plain and argv[0] in self._one_key and len(argv) > 1 and type(value := database.stored(argv[1])) is bytes:
             size = len(value)
             del value  # or the command would have to copy it
-            reply = self._run(context, argv)
+            reply = self.run(context, argv)
             if type(value := database.stored(argv[1])) is not bytes or len(value) != size:
                 self._charge_string(context, database, argv[1], size)
             return reply
@@ -378,7 +378,7 @@ class GrowthLimit:
         is_plain = database.collections is None and context.keyspace.write_gate is None
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
         if is_plain and before:  # only a command without keys can define the first index
-            reply = self._run(context, argv)
+            reply = self.run(context, argv)
         else:
             reply = self._run_indexing(context, argv, [key for owner, key in before if owner is database])
         for key_ref, (old_bytes, old) in before.items():
@@ -407,10 +407,10 @@ class GrowthLimit:
         ):
             # A hook may finish a build, or write a document that only some replicas have indexed so far.
             with database.collections.metering(keys) as meter:
-                reply = self._run(context, argv)
+                reply = self.run(context, argv)
             added = meter.added_bytes
         else:
-            reply = self._run(context, argv)
+            reply = self.run(context, argv)
             added = _index_bytes(context, database, keys) - before
         self.grown += added
         if keys:

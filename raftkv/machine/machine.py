@@ -445,12 +445,16 @@ class StateMachine:
         """Apply groups in order. ``owners`` has the requests that wait for each, if this node has them."""
         runner, databases = self.runner, self.keyspace.databases
         results: list[GroupResult] = []
-        has_authors = bool(owners) and runner.authors.of_request is not None
+        has_authors = runner.authors.of_request is not None and bool(owners)
         while (at := len(results)) < len(found):
             self._group = group = found[at]
             self._ordinal += 1
             if group.database >= len(databases):  # everything below relies on this check
                 results.append(MissingDatabaseError(group.database))
+            elif group.kind == PLAIN and group.run is None and runner.stepper is None:  # this case only saves calls
+                context.db_index = group.database
+                results.append(self._apply_plain(context, group, None if owners is None else owners[at], needs_replies))
+                runner.authors.current = NO_AUTHOR
             elif group.run is not None and not has_authors and (done := self._run_new_requests(found, at)):
                 self._ordinal += len(done) - 1
                 results += done
@@ -518,7 +522,7 @@ class StateMachine:
             return self._apply_plain(context, group, requests, needs_replies)
         if run is not None and group.numbers:
             return self._apply_pipeline(context, group, run, is_awaited=requests is not None)
-        if requests and (author_of := self._author_finder()) is not None:
+        if requests and runner.authors.of_request is not None and (author_of := self._author_finder()) is not None:
             runner.authors.current = author_of(requests[0])
         commands = commands_in(group)
         if run is not None:

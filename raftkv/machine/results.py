@@ -96,6 +96,8 @@ class Requester(Protocol):
     @property
     def parsed(self) -> list[Argv] | None: ...
     @property
+    def counts(self) -> dict[bytes, int] | None: ...
+    @property
     def group(self) -> Group | None: ...
     @property
     def database(self) -> int: ...
@@ -112,8 +114,8 @@ def are_logged_as(requests: Sequence[Requester], group: Group) -> bool:
         if request.database != group.database:
             return False
         rows += request.rows
-    raw = b"".join(rows)
-    return len(raw) == len(group.data) and raw.startswith(group.data)  # == on a memoryview compares byte by byte
+    raw, logged = b"".join(rows), group.data
+    return len(raw) == len(logged) and raw.startswith(logged)  # == on a memoryview compares byte by byte
 
 
 class PerRequestResults(list[RowResults]):

@@ -20,7 +20,7 @@ from raftkv.commands.held_values import admit_values
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
 from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
-from raftkv.fast import decode_scalars, parse
+from raftkv.fast import decode_scalars, parse, total_length
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
@@ -221,10 +221,10 @@ class Runner:
         else:
             if growth.grown > ceiling:
                 growth.admit(context, (argv,))
-            if self.observers or context.version not in GROWTH_CEILING:
+            if self.observers or (context.version < LATEST and context.version not in GROWTH_CEILING):
                 reply = self._call(context, argv)
             elif argv[0] in growth.scripts:  # these two cases only save calls
-                reply = growth.measure_script(context, self._run, argv)
+                reply = growth.measure_script(context, growth.run, argv)
             elif argv[0] in growth.amplifying and context.meter is None and not growth.in_transaction:
                 reply = growth.run_amplifying(context, argv)
             else:
@@ -330,7 +330,7 @@ class Runner:
                 keyspace.reads_only = argv[0] in self._reads or (
                     argv[0] not in self._direct and "readonly" in lookup(argv).flags
                 )
-            if keyspace.job_limits is not None and keyspace.job_limits.command_bytes_max and len(argv) > 3:
+            if (limits := keyspace.job_limits) is not None and limits.command_bytes_max and len(argv) > 3:
                 admit_values(context, argv)
             if found is None:
                 return self._run_any(context, argv)
@@ -393,21 +393,24 @@ class Runner:
             if is_shared and row >= next_attempt and (not writes or (self._accepts_writes and self.stepper is None)):
                 is_limited = (writes or self.defers_reads) and context.keyspace.job_limits is not None
                 end = row + _FAST_ROWS_MAX if is_limited else len(rows)
-                replies, missed = context.keyspace.databases[context.db_index].run_each(
-                    rows[row:end] if row or is_limited else rows, proto, writes=writes
-                )
+                offered = rows[row:end] if row or end < len(rows) else rows
+                replies, missed = context.keyspace.databases[context.db_index].run_each(offered, proto, writes=writes)
                 if replies:
-                    if not is_limited and len(replies) == end and type(replies[-1]) is bytes:
+                    if is_limited and not 0 <= total_length(replies) <= SMALL_RESULT_BYTES:
+                        replies = self._defer_large(request, replies)
+                    if len(replies) == len(rows) and type(replies[-1]) is bytes:
                         return replies, missed  # all rows at the first attempt
-                    results += self._defer_large(request, replies) if is_limited else replies
+                    results += replies
                     misses += missed
                     together = 1
                     if type(replies[-1]) is tuple:
                         misses += self._finish_row(context, request, results)
+                elif request.counts and _SCRIPTS.issuperset(request.counts):
+                    together = len(rows)
                 if len(results) < end:
                     next_attempt, together = len(results) + together, together * _GROWTH
                 continue
-            end = max(row + 1, min(next_attempt, len(rows)))
+            end = min(next_attempt, len(rows)) if next_attempt > row + 1 else row + 1
             if sum(sizes[row:end]) == end - row:  # rows of one command: this case only saves calls
                 if is_shared:
                     raw = b"".join(rows[row:end])
@@ -444,7 +447,8 @@ class Runner:
             reply = self.run_one(context, argv)
             if (encoded := encode_short(reply, proto, short)) is not None:
                 results.append(encoded)
-                misses += reply is None
+                if reply is None:
+                    misses += 1
             else:
                 result = self._encode(argv, reply, proto, room, writes=writes)
                 results.append(
@@ -458,8 +462,6 @@ class Runner:
         return row if size <= SMALL_RESULT_BYTES else self.defer(row, size, request)
 
     def _defer_large(self, request: Requester, replies: list[Any]) -> list[Any]:
-        if max(map(len, replies)) <= SMALL_RESULT_BYTES:
-            return replies
         return [row if len(row) <= SMALL_RESULT_BYTES else self.defer(row, len(row), request) for row in replies]
 
     def _finish_row(self, context: Context, batch: Requester, results: RowResults) -> int:

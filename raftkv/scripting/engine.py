@@ -300,9 +300,11 @@ class Engine:
         self._recorded_bytes = self._lines_logged = self._pending_steps = 0
         self._resp = 2
         # A stored library is examined again at any time, and must declare the same functions.
-        is_small = self.budget is not None and self.budget.spare < _SMALL_SPARE_BYTES and not self._examining
-        if is_small is not self._is_small:
-            self._shared, self._is_small = None, is_small
+        if self.budget is not None and self.budget.spare < _SMALL_SPARE_BYTES and not self._examining:
+            if not self._is_small:
+                self._shared, self._is_small = None, True
+        elif self._is_small:
+            self._shared, self._is_small = None, False
         try:
             state = self._shared or self._shared_state()
             result = state.examine(program) if self._examining else state.start(program, args, count)
@@ -311,7 +313,7 @@ class Engine:
             if self._steps_max is not None:
                 self.steps_spent = int(state.core[b"spent"]())
             kind = type(result)
-            if kind is list or kind is bytes or (kind is int and result < 1 << 62):
+            if (kind is int and result < 1 << 62) or kind is list or kind is bytes:
                 return result
             if kind is tuple and result[0] == OK:  # this case only saves calls
                 return OK_REPLY

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from types import SimpleNamespace
 
 from raftkv.protocol.decoder import ReplyParser, ResponseError
@@ -15,6 +16,7 @@ def shared_request(rows, proto=2, room=1 << 20):
         sizes=[*map(len, rows)],
         is_shared=True,
         parsed=None,
+        counts=Counter(argv[0].upper() for row in rows for argv in row),
         group=None,
         database=0,
         proto=proto,
