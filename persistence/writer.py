@@ -133,7 +133,7 @@ class LogWriter:
             if type(item) is ControlRecord:
                 self._put_control(item)
             else:
-                self._put_entry(*item)
+                self._put_entry(item)  # type: ignore[arg-type]  # isinstance() would narrow the type, but is slower
             self.written += 1
         self._flush(sync=sync)
         if sync:
@@ -187,7 +187,8 @@ class LogWriter:
         for segment in self.segments:
             segment.file.close()
 
-    def _put_entry(self, payload: bytes, index: int, term: int) -> None:
+    def _put_entry(self, entry: Entry) -> None:
+        payload, index, term = entry
         compressor = self._compressor
         block = compressor.compress(payload) if len(payload) >= compressor.bytes_min else None
         flags, stored = (0, payload) if block is None else (FLAG_LZ4, block)
@@ -263,8 +264,8 @@ class LogWriter:
             self._buffers = []
         positions, pending, self._pending_positions = self._positions, self._pending_positions, []
         with positions.lock:
-            for position in pending:
-                positions.add(*position)
+            for index, term, number, offset, stored_bytes in pending:
+                positions.add(index, term, number, offset, stored_bytes)
             positions.sequence = self.written
 
     def _roll(self) -> None:

@@ -373,8 +373,8 @@ class Replica:
         if self.reads.has_work:
             self.reads.pump()
         core, replication = self.core, self.replication
-        has_news = replication.progress and core.committed > replication.commit_when_planned
-        if has_news and core.is_leader and not replication.is_flush_planned:
+        may_plan = core.is_leader and not replication.is_flush_planned
+        if may_plan and replication.progress and core.committed > replication.commit_when_planned:
             replication.plan_flush()
 
     def flush(self) -> None:

@@ -159,6 +159,8 @@ def _keep_pace(database: Database, collection: Collection) -> None:
 
 def all_indexes(keyspace: Keyspace) -> list[tuple[int, Collection]]:
     """Return the collections of all databases, each after its database number."""
+    if keyspace.snapshot_version < JSON.snapshot_version:  # none was ever defined; the leader asks for every entry
+        return []
     return [
         (number, collection)
         for number, database in enumerate(keyspace.databases)

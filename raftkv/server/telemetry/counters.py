@@ -40,8 +40,9 @@ LATENCY_BOUNDS_S: Final = (
 )
 """Bucket bounds in seconds. A histogram has one more bucket for larger values."""
 SNAPSHOT_BOUNDS_S: Final = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
-BATCH_COMMANDS_BOUNDS: Final = tuple(float(2**power) for power in range(15))
-BATCH_BYTES_BOUNDS: Final = tuple(float(64 * 4**power) for power in range(11))
+# These are integers, like the values that are compared with them for every entry.
+BATCH_COMMANDS_BOUNDS: Final = tuple(2**power for power in range(15))
+BATCH_BYTES_BOUNDS: Final = tuple(64 * 4**power for power in range(11))
 OVERFLOW_MICROS: Final = 3_600_000_000
 """The bound shown for the overflow bucket: the maximum request_timeout_ms, which no call can exceed."""
 _ERROR_CODE_LENGTH_MAX: Final = 128
@@ -93,7 +94,7 @@ class Histogram:
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
-        self.bounds = bounds
+        self.bounds = tuple(map(float, bounds))
         self.counts = [0] * (len(bounds) + 1)
         self.total = 0.0
 

@@ -56,6 +56,13 @@ class _TimedFile:
         self._file = file
         self._monotonic = monotonic
         self._observe = observe
+        # A __getattr__ would slow down every attribute of this class, and so every log entry.
+        self.append, self.pread, self.size, self.truncate = file.append, file.pread, file.size, file.truncate
+        self.preallocate, self.claim, self.close = file.preallocate, file.claim, file.close
+
+    @property
+    def path(self) -> str:
+        return self._file.path
 
     def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
         started = self._monotonic()
@@ -67,6 +74,3 @@ class _TimedFile:
         started = self._monotonic()
         self._file.fdatasync()
         self._observe(self._monotonic() - started)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._file, name)

@@ -245,17 +245,18 @@ class Proposer:
         return header(self._clock.wall_ms(), LATEST if self.versions is None else self.versions.stamp(least))
 
     def _propose(self, requests: list[PendingRequest], commands: int, preface: Preface | None) -> None:
-        own: list[PendingRequest] = []
+        own = 0
         if preface is not None:
             (first, *others), done = preface
-            own = [PendingGroup(first, [], 2, lambda *_: done()), *(PendingGroup(group, [], 2) for group in others)]
-        owners = by_group(own + requests)
+            head = [PendingGroup(first, [], 2, lambda *_: done()), *(PendingGroup(group, [], 2) for group in others)]
+            own, requests = len(head), [*head, *requests]
+        owners = by_group(requests)
         entry = b"".join([self.header(), *encode_groups(owners)])
         self._machine.prepare(entry, owners)
         self._in_flight += 1
         self._in_flight_bytes += len(entry)
         self._proposed_at = now = self._account.monotonic()
-        self._replicator.propose(entry, partial(self.applied, owners, len(own), entry, now))
+        self._replicator.propose(entry, partial(self.applied, owners, own, entry, now))
         self._metrics.observe_batch(commands, len(entry))
 
     def applied(
@@ -275,8 +276,8 @@ class Proposer:
         self._in_flight_bytes -= len(entry)
         if error is None:
             complete_entry(owners, results)
-            for requests in filter(None, owners):
-                if requests[0].group is None:
+            for requests in owners:
+                if requests and requests[0].group is None:
                     self._account.record_requests(requests, started)
         else:
             requests = [request for group in owners for request in group]
