@@ -65,7 +65,7 @@ def admit_indexes(ctx: Context, added: Iterable[AnyDefinition], replaced: Search
 
     def size() -> int:
         everything = chain(added, *(definitions_of(database.collections) for database in ctx.keyspace.databases))
-        total = sum(item.memory_bytes for item in everything if isinstance(item, SearchDefinition))
+        total = sum(item.memory_bytes for item in everything)
         return total - (0 if replaced is None else replaced.memory_bytes)
 
-    check_definitions(ctx, "search indexes", size)
+    check_definitions(ctx, "index definitions", size)

@@ -43,6 +43,11 @@ class Definition(NamedTuple):
         return [*self]
 
     @property
+    def memory_bytes(self) -> int:
+        """An estimate of what the index takes without documents, mostly for its parsed path."""
+        return 1400 + 60 * len(self.path) + len(self.collection) + len(self.prefix)
+
+    @property
     def commands(self) -> list[list[bytes]]:
         """The commands that create the index."""
         return [[b"JSON.INDEX", b"ADD", self.collection, self.path, b"PREFIX", self.prefix]]

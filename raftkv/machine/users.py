@@ -63,7 +63,8 @@ def change_group(seen: UserTable, actor: str, users: Mapping[str, User]) -> Grou
 
 def _size(users: dict[str, User]) -> int:
     """Estimate the memory of the users, with their compiled rules and the copies that a change makes."""
-    return 8 * len(encode_msgpack(users))
+    patterns = sum(len(item.keys) + len(item.channels) for user in users.values() for item in user.selectors)
+    return 8 * len(encode_msgpack(users)) + 2000 * patterns
 
 
 class Users:

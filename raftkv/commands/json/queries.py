@@ -14,6 +14,7 @@ from typing import Any
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
 from raftkv.commands.help import data_help
 from raftkv.commands.index_builds import require_complete
+from raftkv.commands.index_costs import admit_indexes
 from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, add_up, all_shards
@@ -57,7 +58,9 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
     collections, name = _collections(ctx), argv[2]
     known = collections.by_name.get(name)
     prefix = argv[5] if len(argv) > 4 else name + b":" if known is None else known.prefix
-    return int(add_index(ctx.keyspace, ctx.db, Definition(name, prefix, argv[3])))
+    definition = Definition(name, prefix, argv[3])
+    admit_indexes(ctx, [definition])
+    return int(add_index(ctx.keyspace, ctx.db, definition))
 
 
 @_query_command(

@@ -335,7 +335,9 @@ def _read_as_consumer(
 
 def _admit_delivery(ctx: Context, wanted: list[tuple[bytes, Stream, Group, Id]], options: _Options) -> None:
     """Raise LimitError unless the reply and the new pending entries fit. A consumer can always get its own again."""
-    if any(after == _NEW or options.consumer not in group.consumers for *_, group, after in wanted):
+    if any(
+        (after == _NEW and not options.no_ack) or options.consumer not in group.consumers for *_, group, after in wanted
+    ):
         check_growth(ctx.memory or new_budget(ctx))
     if not 0 < (options.count or 0) <= BLOCK_ENTRIES:
         ctx.require_memory(sum([_delivery_bytes(*item[1:], options) for item in wanted]))

@@ -93,6 +93,7 @@ SCHEMA = json.dumps({"properties": dict.fromkeys("abcdefghij", True)}).replace("
 DEFINITIONS = {
     "schemas": f"SCHEMA.SET s# s#:* {SCHEMA}",
     "indexes": "FT.CREATE i# PREFIX 1 none SCHEMA " + " ".join(numbered("f# TAG", 20)),
+    "JSON indexes": "JSON.INDEX ADD c# $" + ".a" * 200,
     "fields": "FT.ALTER index SCHEMA ADD " + " ".join(f"{letter}# TAG" for letter in "abcdefghijklmno"),
     "synonyms": "FT.SYNUPDATE index g " + " ".join(f"w#x{number}" for number in range(80)),
     "branches": "BRANCH.CREATE b#",
