@@ -23,7 +23,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.rules import versioned
 from raftkv.scripting.values import measure
-from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN
+from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN, SPILL_COPIES
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import direct_bytes, is_container
 from raftkv.store.value_types.registry import value_type_of
@@ -38,8 +38,6 @@ UNCHECKED_ELEMENTS_MAX: Final = 16_384
 """More than fit into a reply of the fast path, which asks no budget."""
 _DEFINITIONS_SHARE: Final = 4
 _PREPAID_SHARE: Final = 8
-_SPILLED_SHARE: Final = 2
-"""A value is loaded and spilled whole, so one above this fraction of the budget counts even with tiering."""
 
 
 class _Written(NamedTuple):
@@ -132,7 +130,7 @@ class RequestMemory:
             size += added
         else:
             self.held += added
-        held = 0 if spills and size <= min(self.limit // _SPILLED_SHARE, RECORD_BYTES_MAX) else size
+        held = 0 if spills and size <= min(self.limit // SPILL_COPIES, RECORD_BYTES_MAX) else size
         self.held += held
         if size:
             self.written[database, key] = _Written(size, held, len(value), max(len(value), length_max))
@@ -168,7 +166,7 @@ def check_growth(memory: RequestMemory | None) -> None:
     if memory is not None and not memory.may_grow:
         raise LimitError(
             "the data is so far above 'maxmemory' that the node's RAM can hold no more, so nothing was changed. Delete "
-            "keys or branches, acknowledge pending stream entries, or give the nodes more RAM",
+            "keys, branches or hooks that write, acknowledge pending stream entries, or raise maxmemory and the RAM",
             code="OOM",
         )
 

@@ -33,6 +33,8 @@ SPILL_BYTES_MIN: Final = 256
 """Spilling a smaller string frees too little memory to pay for a disk read."""
 RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
 """A larger value stays in memory, because copying it would stall the node."""
+SPILL_COPIES: Final = 8
+"""Loading, changing and spilling a value briefly takes this many times its size, mostly inside the engine."""
 KEY_BYTES_MAX: Final = 4000
 """The value of a longer key stays in memory, because a stub cannot account for such a name."""
 CHECKSUM_BYTES: Final = 8

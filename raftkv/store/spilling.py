@@ -6,6 +6,7 @@ Only the values that the ledger lists as spillable are sampled, so the cost does
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from operator import itemgetter
 from random import Random
@@ -27,6 +28,8 @@ class Spiller:
 
     def __init__(self, store: ColdStore) -> None:
         self.store = store
+        self.value_bytes_max = sys.maxsize
+        """A larger value is pinned instead of being written."""
         self._usage = KeyspaceUsage(Random(0))  # noqa: S311 -- seeds the sampling
         self._now_ms = 0
 
@@ -40,7 +43,10 @@ class Spiller:
         for usage, keys in _choose(usages, min(wanted, BATCH_BYTES), may_write=may_write).items():
             ledger = usage.ledger
             before = ledger.spillable_bytes
-            moved = usage.database.spill(self.store, keys)
+            movable = [
+                key for key, size in keys.items() if size <= self.value_bytes_max or ledger.stub_of(key) is not None
+            ]
+            moved = usage.database.spill(self.store, movable)
             freed += before - ledger.spillable_bytes
             if moved < len(keys):
                 for key in keys:
@@ -68,8 +74,8 @@ class Spiller:
         return freed
 
 
-def _choose(usages: Iterable[MemoryUsage], wanted: int, *, may_write: bool) -> dict[MemoryUsage, list[bytes]]:
-    """Return the coldest sampled keys whose values add up to ``wanted`` bytes, by database."""
+def _choose(usages: Iterable[MemoryUsage], wanted: int, *, may_write: bool) -> dict[MemoryUsage, dict[bytes, int]]:
+    """Return the coldest sampled keys whose values add up to ``wanted`` bytes, with their sizes, by database."""
     candidates = [usage for usage in usages if (usage.ledger.spillable_keys if may_write else usage.ledger.stubs)]
     if not candidates:
         return {}
@@ -86,11 +92,11 @@ def _choose(usages: Iterable[MemoryUsage], wanted: int, *, may_write: bool) -> d
     ]
     if len(candidates) > 1:
         rows.sort(key=itemgetter(0), reverse=True)
-    chosen: dict[MemoryUsage, dict[bytes, None]] = {usage: {} for usage in candidates}
+    chosen: dict[MemoryUsage, dict[bytes, int]] = {usage: {} for usage in candidates}
     for _, size, key, usage in rows[:count]:
         if key not in chosen[usage]:  # the sample may hold a key twice
-            chosen[usage][key] = None
+            chosen[usage][key] = size
             wanted -= size
             if wanted <= 0:
                 break
-    return {usage: list(found) for usage, found in chosen.items() if found}
+    return {usage: found for usage, found in chosen.items() if found}

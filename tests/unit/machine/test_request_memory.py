@@ -142,7 +142,8 @@ def test_a_loop_of_hooked_writes_keeps_one_copy_of_a_small_collection():
 
 def test_with_tiering_one_value_cannot_outgrow_the_budget():
     assert error_of(limited(tiers=True).write(loop("redis.call('RPUSH', 'list', v)"))).startswith("OOM")
-    assert limited(tiers=True).write(loop("redis.call('RPUSH', n % 10, v)")) is None
+    assert error_of(limited(tiers=True).write(loop("redis.call('RPUSH', n % 10, v)"))).startswith("OOM")
+    assert limited(tiers=True).write(loop("redis.call('RPUSH', n % 25, v)")) is None
 
 
 @pytest.mark.parametrize("commands", [["GETRANGE k 1 -1"], ["APPEND k x", "GET k"], ["LRANGE list 0 -1"]])

@@ -1,0 +1,27 @@
+"""A value that is too large to move through the RAM stays in memory, and so stops growing at maxmemory."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+import redis
+
+from chaos.fuzz import resources
+from tests.forks import NEW_INTERPRETER
+from tests.integration.conftest import wait_for_version
+
+
+def test_a_growing_queue_is_refused_and_can_be_drained(make_cluster):
+    cluster = make_cluster(nodes=1, start=False, **resources.SETTINGS)
+    cluster.start_patched(0, NEW_INTERPRETER + resources.AS_IF_CAPPED)
+    cluster.wait_ready()
+    wait_for_version(cluster)
+    jobs = [Random(number).randbytes(10_000) for number in range(100)]
+    with redis.Redis(port=cluster.ports[0]) as client:
+        with pytest.raises(redis.OutOfMemoryError):
+            [client.rpush("queue", *jobs) for _ in range(40)]
+        assert client.info("tiering")["tier_cold_keys"] == 0
+        while client.exists("queue"):
+            assert client.lpop("queue", 100) == jobs
+        assert client.rpush("queue", *jobs) == 100
