@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
 from raftkv import fast
 from raftkv.commands.registry import Argv
@@ -21,8 +21,6 @@ from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.refusals import has_refusal
 from raftkv.server.client_state.requests import PendingRequest
 from raftkv.server.telemetry import Metrics, containment
-
-_ONLY_BYTES: Final = frozenset({bytes})
 
 
 class BatchedConnection(Protocol):
@@ -129,10 +127,7 @@ class SharedBatch(PendingRequest):
 
     def complete(self, results: RowResults) -> None:
         """Send the replies of the first ``len(results)`` rows."""
-        if len(results) == 1 and type(results[0]) is bytes:  # this case only saves calls
-            size = len(results[0])
-        else:
-            size = sum(map(len, results)) if _ONLY_BYTES.issuperset(map(type, results)) else -1
+        size = fast.total_length(results)
         if 0 <= size <= self.max_reply_bytes:
             send_replies(self.socket_states, results, size, self.metrics)
             return
