@@ -63,6 +63,11 @@ class BlockedRequest:
     has_waited: bool = True
     """Whether the reply is not from that entry. It is set before ``done`` is called."""
 
+    def end(self) -> Done:
+        """Return ``done``, and let go of the command, which may be large, because timers keep this object."""
+        done, self.done, self.argv = self.done, lambda _reply, _error: False, []
+        return done
+
 
 @dataclass(slots=True, eq=False)
 class ClientSlot:
@@ -202,6 +207,8 @@ class BlockedClients:
 
     def _release_slot(self, slot: ClientSlot) -> None:
         del self._slots[slot.number]
+        if isinstance(slot.request, BlockedRequest):
+            slot.request.end()
         slot.request, slot.is_released = None, True
         self._releasing[slot.number] = slot.received
         if not slot.is_submitting:  # otherwise the removal could precede the request in the log
@@ -292,12 +299,13 @@ class BlockedClients:
         UNKNOWN instead and retries, because an earlier attempt through another node may have left it a reply.
         """
         if slot.request is request:
+            done = request.end()
             self._release_slot(slot)
             self._new_slot(slot.client)
             if request.run is None:
-                request.done(NIL, None)
+                done(NIL, None)
             else:
-                request.done(None, UnknownOutcomeError("no leader confirmed the timeout; repeat the request"))
+                done(None, UnknownOutcomeError("no leader confirmed the timeout; repeat the request"))
 
     # ------------------------------------------------------------ replies
     def awaits(self, number: int, sequence: int) -> bool:
@@ -347,7 +355,7 @@ class BlockedClients:
                 request.deliver(decode_outcome(reply[0]))
             elif error is not None:
                 request.refused(error)
-        elif not request.done(reply, error):
+        elif not request.end()(reply, error):
             slot.received = received
             self.release(slot.client)
 

@@ -56,6 +56,8 @@ MAX_PENDING: Final = 64
 JOINT_BYTES_MAX: Final = 256 * 1024
 COMMAND_BYTES: Final = 100
 """How much input may share one log entry on a shard with locks, and what each command counts besides its arguments."""
+BLOCKED_COPIES: Final = 4
+"""A node keeps its client's blocked command, and the replicated ones of all members, of which there are usually three."""
 PENDING: Final = object()
 """Returned in place of a reply when a callback will reply later."""
 Resolution: TypeAlias = ResolvedCommand | CommandError
@@ -282,6 +284,7 @@ class Connection(asyncio.Protocol):
             self.task.cancel()
         client.run_close_cleanups()
         self.dispatcher.on_closed()
+        client.blocked_command = None
 
     def close(self) -> None:
         self.output.close()
@@ -304,7 +307,9 @@ class Connection(asyncio.Protocol):
                 self._backlog.append((commands, data if parser.aligned else None, None, size))
             if state in IDLE_STATES:
                 self._run_backlog()
-            if parser.buffered or self._backlog or self.client.transaction or self.client.watch_bytes > SMALL_BYTES:
+            client = self.client
+            is_holding = client.transaction or client.blocked_command or client.watch_bytes > SMALL_BYTES
+            if parser.buffered or self._backlog or is_holding:
                 self._charge()
         if parser.error is not None or len(self.replies) + len(self._backlog) >= MAX_PENDING:
             self._set_reading(False)
@@ -407,6 +412,8 @@ class Connection(asyncio.Protocol):
     def held_bytes(self) -> int:
         client = self.client
         queued = client.transaction_bytes + OBJECT_BYTES * client.transaction_objects if client.transaction else 0
+        if client.blocked_command is not None:
+            queued += BLOCKED_COPIES * sum(map(len, client.blocked_command))
         return self.parser.held_bytes + self._waiting_bytes() + queued + client.watch_bytes + self.output.held_bytes()
 
     def evict(self) -> None:

@@ -31,11 +31,12 @@ SURVIVORS_MAX = 1 + RAM // 8 // (3 * MIB)
     ("port", "data"),
     [
         ("client", resp("SET", "k", VALUE)[:-1]),
+        ("client", resp("BLPOP", VALUE[: 2 * MIB], "0")),
         ("proxy", resp("GET", "k")),
         ("api", b"POST /raw/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(VALUE) + 1, VALUE)),
         ("api", b"GET /raw/k HTTP/1.1\r\nHost: localhost\r\n\r\n"),
     ],
-    ids=["unfinished argument", "unread reply", "unfinished body", "unread response"],
+    ids=["unfinished argument", "blocked command", "unread reply", "unfinished body", "unread response"],
 )
 def test_stalled_clients_are_evicted(make_cluster, port, data):
     cluster = make_cluster(1, start=False, fsync="no")

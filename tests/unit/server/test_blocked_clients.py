@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from unittest import mock
 
 import msgspec
@@ -71,6 +72,22 @@ class Node:
 @pytest.fixture
 def node() -> Node:
     return Node()
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_timer_does_not_keep_a_command_that_has_ended(node, is_answered):
+    class Words(list):
+        pass
+
+    argv = Words([b"BLPOP", b"q", b"9"])
+    node.clients.block(1, BlockedRequest(argv, 0, 9000, lambda *_, kept=argv: True, lambda: None))
+    argv = weakref.ref(argv)
+    node.settle()
+    if is_answered:
+        node.clients.deliver(1, 1, REPLY)
+    else:
+        node.clients.release(1)
+    assert (len(node.timers), argv()) == (1, None)
 
 
 def test_only_a_definite_failure_reaches_the_client(node: Node) -> None:
