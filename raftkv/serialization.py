@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
-_msgpack_into: Final = msgspec.msgpack.Encoder().encode_into  # noqa: TID251 -- the safe method
+encode_msgpack_into: Final = msgspec.msgpack.Encoder().encode_into  # noqa: TID251 -- the safe method
 _json_into: Final = msgspec.json.Encoder().encode_into  # noqa: TID251 -- likewise
 
 
 def encode_msgpack(value: object) -> bytes:
-    _msgpack_into(value, buffer := bytearray())
+    encode_msgpack_into(value, buffer := bytearray())
     return bytes(buffer)
 
 

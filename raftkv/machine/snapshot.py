@@ -11,7 +11,7 @@ then.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -22,7 +22,8 @@ from raftkv.machine.memory import MEMORY, job_limits_in, settings_in
 from raftkv.machine.sessions import PackedSession
 from raftkv.machine.tier import Tier
 from raftkv.machine.watches import PackedWatch
-from raftkv.serialization import encode_msgpack
+from raftkv.serialization import encode_msgpack_into
+from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import extensions_of
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.loader import IncrementalLoader
@@ -67,8 +68,10 @@ class SnapshotHeader(msgspec.Struct, array_like=True):
 def encode_header(state: SnapshotHeader) -> bytes:
     """Encode the length-prefixed header with which a snapshot begins."""
     version = max(_FORMATS.get(state.cluster_version, VERSION), _format_of_content(state))
-    head = encode_msgpack((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]))
-    return len(head).to_bytes(HEADER_BYTES, "big") + head
+    head = bytearray(HEADER_BYTES)
+    encode_msgpack_into((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]), head, HEADER_BYTES)
+    head[:HEADER_BYTES] = (len(head) - HEADER_BYTES).to_bytes(HEADER_BYTES, "big")
+    return bytes(head) if len(head) < CHUNK_BYTES else cast("bytes", head)  # full tables leave no RAM for a copy
 
 
 def _format_of_content(state: SnapshotHeader) -> int:
@@ -121,14 +124,14 @@ class StagedSnapshot:
         self._head += chunk
         end = HEADER_BYTES + int.from_bytes(self._head[:HEADER_BYTES], "big")
         if len(self._head) >= HEADER_BYTES and len(self._head) >= end:
-            self.state = _decode(bytes(self._head[HEADER_BYTES:end]))
+            self.state = _decode(memoryview(self._head)[HEADER_BYTES:end])
             if self._tier is not None and self.state.cluster_version in TIERING:
                 placement = self._tier.placement(settings_in(self.state.parts.get(MEMORY, b"")))
                 self._loading = IncrementalLoader(placement)
                 self.keyspace, self.uses_tier = self._loading.keyspace, placement is not None
             self.keyspace.job_limits = job_limits_in(self.state.parts.get(MEMORY, b""))
             rest = bytes(self._head[end:])
-            self._head.clear()
+            self._head = bytearray()
             return rest
         return b""
 
@@ -159,7 +162,7 @@ def _implied_cluster_version(state: SnapshotHeader, keyspace: Keyspace) -> int:
     return V2 if state.version > _FORMATS[V1] or keyspace.may_hold(STREAM) else V1
 
 
-def _decode(head: bytes) -> SnapshotHeader:
+def _decode(head: memoryview) -> SnapshotHeader:
     try:
         state = msgspec.msgpack.decode(head, type=SnapshotHeader)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for invalid UTF-8
