@@ -41,7 +41,7 @@ PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {*b"XADD APPEND LPOP RPOP xadd append 
 """Common commands that meet no limit of raftkv's own. A test calls each to check this. With APPEND, each
 GET of a transaction could return another copy of a long string, and a pop with a count needs memory.
 """
-_RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET".split())
+_WITHOUT_VALUES: Final = PLAIN_COMMANDS - {*b"GET GETDEL GETEX HGET get getdel getex hget".split()}
 _ENCODED_AGAIN_BYTES_MAX: Final = 64 * 1024
 """Up to this size of a transaction, common commands take the fast path even after others, and are copied for that."""
 _FAST_BYTES_MAX: Final = 2 * FAST_REPLY_BYTES_MAX
@@ -155,14 +155,15 @@ def may_be_refused(context: Context, commands: Sequence[Argv], reply_bytes_max: 
     """Return False if nothing can refuse an admitted transaction, which then needs no savepoint."""
     if context.keyspace.write_gate is not None or (context.out_of_memory and context.keyspace.extensions):
         return True
-    if not reply_bytes_max and ((limits := context.keyspace.job_limits) is None or not limits.command_bytes_max):
+    limits = context.keyspace.job_limits
+    if not reply_bytes_max and (limits is None or not (limits.command_bytes_max or limits.request_bytes_max)):
         return not PLAIN_COMMANDS.issuperset(map(_NAME, commands))
-    return not all(argv[0] in PLAIN_COMMANDS and not _returns_value(argv) for argv in commands)
-
-
-def _returns_value(argv: Argv) -> bool:
-    name = argv[0].upper()
-    return name in _RETURNING_VALUES or (name == b"SET" and b"GET" in map(bytes.upper, argv[3:]))
+    for argv in commands:
+        if (name := argv[0]) not in _WITHOUT_VALUES:
+            return True
+        if len(argv) > 3 and name in {b"SET", b"set"} and b"GET" in map(bytes.upper, argv[3:]):
+            return True
+    return False
 
 
 def discarded(error: CommandError | None) -> CommandError:

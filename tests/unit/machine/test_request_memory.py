@@ -153,6 +153,12 @@ def test_the_replies_of_a_transaction_count(commands):
     assert node.apply("INCR n", *commands * 5, kind=TXN)[0] == 1
 
 
+def test_replies_count_even_if_they_share_the_memory_of_their_values():
+    node = limited("SETRANGE k 10000 x")  # a reply that has to wait is copied
+    assert "because of: OOM this request" in error_of(node.apply("INCR n", *["GET k"] * 20, kind=TXN))
+    assert node.read("EXISTS n") == 0
+
+
 def test_a_pop_that_does_not_fit_discards_its_transaction():
     node = limited(["RPUSH", "list", *range(5000)])
     assert "because of: OOM this request" in error_of(node.apply("INCR n", "LPOP list 5000", kind=TXN))
