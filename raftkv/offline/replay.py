@@ -37,10 +37,11 @@ from raftkv.offline.past import PastBatch, past_keys
 from raftkv.offline.points import Replay, RestoreTarget
 from raftkv.offline.restorable import restorable
 from raftkv.offline.state import load_snapshot
-from raftkv.offline.tier import TIERED_RESIDENT_BYTES, bounded_machine
+from raftkv.offline.tier import bounded_machine, tiered_limit
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Database
 from raftkv.util import forked
+from raftkv.util.system_memory import memory_available
 
 FRAME: Final = Struct(">QQ")
 """Frame header: (index, length). Frames carry entries to the child and changes back. Index 0 carries the request to the
@@ -97,7 +98,11 @@ def _replay(parent: socket.socket, request: ReplayRequest, entries: _Entries) ->
     aborts = Aborts()
     aborts.by_entry = request.aborts
     tier = request.tier
-    machine = StateMachine.for_replay() if tier is None else bounded_machine(os.fsdecode(tier), TIERED_RESIDENT_BYTES)
+    machine = (
+        StateMachine.for_replay()
+        if tier is None
+        else bounded_machine(os.fsdecode(tier), tiered_limit(memory_available()))
+    )
     base = ReplayBase(request.base[0], os.fsdecode(request.base[1]), os.fsdecode(request.base[2]))
     archived = _load_base(machine, base, request.first, aborts)
     gc.freeze()  # leave inherited objects untouched; collect only garbage from the replay

@@ -29,8 +29,8 @@ from raftkv.util.temporary import LockedDirectory, large_files_directory
 
 RESIDENT_SHARE: Final = 4
 """A state may keep 1 / RESIDENT_SHARE of the machine's memory. ``raftkv diff`` loads two."""
+TIERED_RESIDENT_SHARE: Final = 32
 TIERED_RESIDENT_BYTES: Final = 64 << 20
-"""The limit for a cluster with the policy ``tier``, whose machines have little memory to spare."""
 FULL_PERCENT: Final = 90
 """A tool stops at this share of the machine's memory, before the kernel kills it."""
 ENGINE_BYTES: Final = 32 << 20
@@ -71,8 +71,13 @@ class TemporaryTier:
     def _limit(self, memory_settings: Mapping[bytes, bytes]) -> int:
         if self._resident_bytes is not None:
             return self._resident_bytes
-        share = self._available // RESIDENT_SHARE
-        return min(share, TIERED_RESIDENT_BYTES) if memory_settings.get(b"maxmemory_policy") == b"tier" else share
+        is_tiered = memory_settings.get(b"maxmemory_policy") == b"tier"
+        return tiered_limit(self._available) if is_tiered else self._available // RESIDENT_SHARE
+
+
+def tiered_limit(available: int) -> int:
+    """Return what a state may keep in memory beside a node with the policy ``tier``, which has little to spare."""
+    return min(available // TIERED_RESIDENT_SHARE, TIERED_RESIDENT_BYTES)
 
 
 def bounded_machine(parent: str = "", resident_bytes: int | None = None) -> StateMachine:

@@ -81,10 +81,10 @@ def die_with(parent: int) -> None:
         os._exit(1)
 
 
-def die_first_without_memory() -> None:
-    """Make the kernel kill this child instead of the node if memory runs out. The node then repeats its work."""
+def die_first_without_memory(child: int | None = None) -> None:
+    """Make the kernel kill a child, by default this process, instead of the node if memory runs out."""
     with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
+        Path(f"/proc/{child or 'self'}/oom_score_adj").write_text("1000")
 
 
 def _work_and_exit(

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.errors import BusyError, CommandError
+from raftkv.util.forked import die_first_without_memory
 
 ADDRESS_SPACE_BYTES: Final = 2 * 1024**3
 REASON_CHARACTERS_MAX: Final = 400
@@ -89,6 +90,7 @@ class Compiler:
                 self._child = child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe)  # noqa: S603 -- our own script
             except OSError as error:
                 return CommandError(f"this node cannot start the compiler: {error.strerror}")
+        die_first_without_memory(child.pid)
         with child:
             try:
                 output, errors = child.communicate(module, timeout_s)
@@ -101,7 +103,7 @@ class Compiler:
         if child.returncode < 0:
             return CommandError(
                 f"the compiler ended with signal {-child.returncode}; it may have needed more than "
-                f"{ADDRESS_SPACE_BYTES} bytes of memory, so simplify the module"
+                f"{ADDRESS_SPACE_BYTES} bytes of memory or than this node has left, so simplify the module"
             )
         if child.returncode:
             reason = " ".join(errors.decode(errors="replace").split())

@@ -155,6 +155,7 @@ class LogReplayer:
                     child = forked.start("a replay", lambda: serve(child_end), {child_end.fileno()}, borrows=False)
                 else:
                     child = _spawn(child_end)
+                    forked.die_first_without_memory(child)
                 child_end.close()
                 try:
                     reader, writer = await asyncio.open_unix_connection(sock=parent_end.dup())
