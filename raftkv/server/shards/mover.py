@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from raftkv.errors import CommandError, RaftKVError
@@ -21,9 +22,10 @@ from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import NOT_STAGED, Move, ShardState
 from raftkv.machine.shards.transfer import unread_parts
 from raftkv.server.shards.messages import ORDER, PREPARE, TargetOrder
+from raftkv.server.shards.preflight import ask_memory
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
-from raftkv.server.shards.sizes import SLOT_BYTES_MAX, slot_size, too_large, used_databases
+from raftkv.server.shards.sizes import SLOT_BYTES_MAX, ram_to_move, slot_size, too_large, used_databases
 from raftkv.server.shards.tasks import Done, Operation
 from raftkv.server.shards.transactions.lock_queue import LockQueue
 from raftkv.server.shards.view import ClusterView
@@ -33,6 +35,8 @@ from raftkv.store.extensions import extension_slot_bytes
 BATCH_BYTES: Final = 512 * 1024
 BATCH_KEYS: Final = 4096
 """A batch ends at either limit. The bytes are memory use, which is about twice the packed size of small keys."""
+UNCHECKED_RAM_BYTES: Final = 8 * BATCH_BYTES
+"""An ordinary batch takes less RAM than this, which every node can spare."""
 SKEW_MS_MAX: Final = 1000
 """A move is refused if the clocks differ by more, because it would change the TTL of its keys by that much."""
 STAGE_BYTES_PER_S: Final = 2 * 1024 * 1024
@@ -187,6 +191,8 @@ class Mover:
         replica = self._replica
         try:
             await self._prepare(batch)
+            if not await self._fits_ram(batch):
+                return
             began = replica.clock.monotonic()
             if (move := await self._freeze(batch)) is None:
                 return
@@ -233,6 +239,25 @@ class Mover:
         check_clocks(f"shard {batch.target}", before_ms, theirs_ms, replica.clock.wall_ms())
         for hook in self.before_move:
             await Operation(partial(hook, batch.target))
+
+    async def _fits_ram(self, batch: Batch) -> bool:
+        """Return whether both shards have the RAM to move a batch. If not, its largest slot is left for later."""
+        replica, state = self._replica, self._replica.state
+        here, there, slot = ram_to_move(replica.machine.keyspace, range(batch.first, batch.last + 1))
+        if there <= UNCHECKED_RAM_BYTES:
+            return True
+        incoming = [range(item.first, item.last + 1) for item in state.directory.plan if item.target == batch.target]
+        sources = {state.number, *map(self._view.owner, chain(*incoming))} - {batch.target}
+        theirs = (await ask_memory(self._rpc, {}, batch.target)).room / len(sources)  # all may send at once
+        for shard, needed, room in (state.number, here, replica.memory().room), (batch.target, there, theirs):
+            if needed > room:
+                message = (
+                    f"slot {slot} needs about {needed >> 20} MiB of RAM on shard {shard} while it moves, but can have only "
+                    f"{int(room) >> 20}. Shrink the slot or its largest value, move it alone, or give the nodes more RAM"
+                )
+                self._set_back(self._large_slots, slot, message, LARGE_RETRY_S)
+                return False
+        return True
 
     async def _stage(self, move: int, batch: Batch) -> tuple[int, int] | None:
         """Send the frozen keys, and return the number of parts and bytes, or None if a slot turns out too large.

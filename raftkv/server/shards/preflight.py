@@ -51,7 +51,9 @@ async def overfilled(
 ) -> list[str]:
     """Find the shards that would accept the keys, but then evict others or have no room for their index entries."""
     numbers = {number for item in plan if item.keys for number in (item.source, item.target)}
-    memories = {0: memory_of(replica)} | {number: await _memory(rpc, new, number) for number in sorted(numbers - {0})}
+    memories = {0: memory_of(replica)} | {
+        number: await ask_memory(rpc, new, number) for number in sorted(numbers - {0})
+    }
 
     def overhead(item: PlannedTransfer) -> int:
         return item.keys and item.keys * (ACCOUNTING_BYTES + memories[item.source].index_bytes_per_key)
@@ -96,7 +98,7 @@ async def _ask(rpc: Rpc, new: dict[int, TunnelTarget], number: int, method: Meth
     return await rpc.request(number, method, request)
 
 
-async def _memory(rpc: Rpc, new: dict[int, TunnelTarget], number: int) -> Memory:
+async def ask_memory(rpc: Rpc, new: dict[int, TunnelTarget], number: int) -> Memory:
     try:
         return await _ask(rpc, new, number, MEMORY, None)
     except RaftKVError as error:

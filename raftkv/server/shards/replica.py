@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -49,6 +50,13 @@ class Memory(Struct, frozen=True):
     tiers: bool = False
     keys: int = 0
     index_bytes_per_key: int = 0
+    spare: int = 0
+    """The spare RAM of the shard's smallest member, or 0 if the node's release does not report it."""
+
+    @property
+    def room(self) -> float:
+        """How much RAM a move may take for a moment."""
+        return self.spare + max(self.limit - self.used, 0) if self.limit and self.spare else math.inf
 
 
 class GroupStatus(NamedTuple):

@@ -12,12 +12,18 @@ from raftkv.fast import ColdValue, weigh_key
 from raftkv.server.shards.messages import RangeSizes
 from raftkv.server.shards.replica import Replica
 from raftkv.store.cold_memory import resident_bytes
+from raftkv.store.extensions import extension_slot_bytes
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.memory import KEY_BYTES
+from raftkv.store.sizes import is_container
 from raftkv.store.value_types.registry import value_type_of
 
 SLOT_BYTES_MAX: Final = 16 * 1024 * 1024
 """A larger slot moves only with FORCE. A slot cannot be split, and its writes wait until all of it has moved."""
+VALUE_COPIES: Final = 5
+"""How many times its packed size a value takes on either side of a move, because it travels in one log entry."""
+PREFIX_BYTES: Final = 4
+"""What packing adds to each element."""
 KEY_SAMPLES: Final = 64
 ELEMENT_SAMPLES: Final = 8
 SLOT_SAMPLES: Final = 64
@@ -46,6 +52,23 @@ def slot_size(
 
 def _measure(value: Any, elements: int) -> int:
     return resident_bytes(value) if type(value) is ColdValue else value_type_of(value).measure_memory(value, elements)
+
+
+def ram_to_move(keyspace: Keyspace, slots: range) -> tuple[int, int, int]:
+    """Return the RAM that moving ``slots`` takes on the source and on the target, and the largest of the slots.
+
+    The target holds all keys twice, staged and installed. Nothing is sampled, because one missed value is too many.
+    """
+    sizes, largest = dict.fromkeys(slots, 0), 0
+    for database in used_databases(keyspace):
+        for slot in slots:
+            for key, value in database.bucket(slot).items():
+                size = len(value) if type(value) is bytes else _measure(value, 0)
+                size += len(key) + (PREFIX_BYTES * len(value) if is_container(value) else 0)
+                sizes[slot], largest = sizes[slot] + KEY_BYTES + size, max(largest, size)
+    for slot in slots if keyspace.extensions else ():
+        sizes[slot] += extension_slot_bytes(keyspace, slot)
+    return VALUE_COPIES * largest, VALUE_COPIES * largest + 2 * sum(sizes.values()), max(sizes, key=sizes.__getitem__)
 
 
 def total_size(keyspace: Keyspace) -> tuple[int, int]:

@@ -7,7 +7,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.shards import orders
 from raftkv.server.shards import Add, Cancel, MoveSlots, Rebalance, Remove, mover, spreading
 from raftkv.server.shards.messages import PinLeader
-from raftkv.server.shards.replica import MemberView
+from raftkv.server.shards.replica import MemberView, Memory
 from raftkv.server.shards.view import ShardView
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V6
@@ -282,6 +282,19 @@ class TestFailures:
         assert (world.slots(), world.events.count("move aborted")) == ([SLOTS - 1, 1], 1)
         world.change(Rebalance(force=True))
         world.finish()
+        assert world[0].run(["STRLEN", "a"]) == [1_000_000]
+
+    @pytest.mark.parametrize("small", [0, 1], ids=["target", "source"])
+    def test_a_slot_that_needs_too_much_ram_is_never_frozen_even_by_force(self, small):
+        world = World(shards=2)
+        world[1].run(["SET", "a", b"x" * 1_000_000])
+        world[small].memory = Memory(1, 1, spare=4 << 20)
+        world.change(MoveSlots(0, SLOTS - 1, 0, force=True))
+        world.wait(20)
+        assert f"MiB of RAM on shard {small}" in world.status()["last_error"]
+        assert (world.slots(), world.events.count("move aborted")) == ([SLOTS - 1, 1], 0)
+        world[small].memory = Memory(1, 1, spare=8 << 20)
+        world.wait(mover.LARGE_RETRY_S)
         assert world[0].run(["STRLEN", "a"]) == [1_000_000]
 
     def test_a_shard_that_cannot_reach_shard_0_is_named(self):
