@@ -140,13 +140,14 @@ SOAK_nemeses := $(patsubst %,tests/integration/chaos/test_chaos_%.py,nemeses upg
 SOAK_chaos := tests/integration/chaos $(patsubst %,--ignore %,$(SOAK_nemeses))
 SOAK_consensus := tests/integration/consensus tests/integration/persistence
 SOAK_frameworks := tests/integration/frameworks
-SOAK_server := tests/integration $(patsubst %,--ignore %,$(SOAK_shards) tests/integration/chaos $(SOAK_consensus) $(SOAK_frameworks))
+SOAK_memory := tests/integration/server/test_full_node.py
+SOAK_server := tests/integration $(patsubst %,--ignore %,$(SOAK_memory) $(SOAK_shards) tests/integration/chaos $(SOAK_consensus) $(SOAK_frameworks))
 SOAK_unit := tests --ignore tests/simulation --ignore tests/integration
-SOAK_PARTS := sanitize unit simulator shards transactions models chaos nemeses consensus server frameworks python-unit python-processes
+SOAK_PARTS := sanitize unit simulator shards transactions models chaos nemeses consensus server memory frameworks python-unit python-processes
 
 soak: $(SOAK_PARTS:%=soak-%) ## run every part of the long tests; with -k, also those after a failed one
 
-soak-%: setup ## run one part: sanitize, unit, simulator, shards, transactions, models, chaos, nemeses, consensus, server, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
+soak-%: setup ## run one part: sanitize, unit, simulator, shards, transactions, models, chaos, nemeses, consensus, server, memory, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
 	$(if $(SOAK_$*),,$(error the soak has no part "$*", but these: $(SOAK_PARTS)))
 	@$(TEST_BASE) SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
 

@@ -36,7 +36,7 @@ MODE: Final = "resources"
 MIB: Final = 1 << 20
 MAXMEMORY: Final = 24 * MIB
 RAM: Final = 2 * MAXMEMORY + 128 * MIB
-"""What the capacity page asks for."""
+"""The capacity page's rule without its minimum, which is for all worst cases at once."""
 CPU_S_MAX: Final = 10.0
 """Several times what reading and rewriting all the data takes."""
 SETTINGS: Final = {"maxmemory": MAXMEMORY, "maxmemory_policy": "tier", "fsync": "no", "request_timeout_ms": 120_000}
@@ -228,15 +228,20 @@ def _cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def check_peaks(target: Target, name: str) -> None:
-    """Mapped files do not count, because the kernel drops them before it kills a process."""
+def check_peaks(target: Target, name: str, ram: int = RAM) -> list[int]:
+    """Return each node's peak. Mapped files do not count, because the kernel drops them before it kills a process."""
     if any(len(shard.running) < len(shard.members) for shard in target.cluster.shards):
         raise CheckError("a node has died", f"after {name!r}\n{target.logs()}")
+    peaks = []
     for pid in target.pids:
         status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+        if "VmHWM" not in status:
+            raise CheckError("a node has died", f"after {name!r}\n{target.logs()}")
         peak = 1024 * (int(status["VmHWM"].split()[0]) - int(status["RssFile"].split()[0]))
-        if peak > RAM:
-            raise CheckError("the node needs too much memory", f"{peak // MIB} of {RAM // MIB} MiB after {name!r}")
+        if peak > ram:
+            raise CheckError("the node needs too much memory", f"{peak // MIB} of {ram // MIB} MiB after {name!r}")
+        peaks.append(peak)
+    return peaks
 
 
 def _closed_clients(target: Target) -> int:
@@ -281,7 +286,7 @@ def _run_stage(target: Target, connection: Connection, stage: Request, name: str
             _run_stage(target, connection, [command], name)
 
 
-def _send_together(target: Target, clients: int, request: Request) -> None:
+def send_together(target: Target, clients: int, request: Request) -> None:
     with ExitStack() as stack, ThreadPoolExecutor(clients) as pool:
         connections = [stack.enter_context(target.connect()) for _ in range(clients)]
         for sent in [pool.submit(_send, connection, request) for connection in connections]:
@@ -313,7 +318,7 @@ def _request(target: Target, name: str) -> None:
             _take_together(target, name)
             return
         if name in CROWDS:
-            _send_together(target, CROWDS[name][0], REQUESTS[name]())
+            send_together(target, CROWDS[name][0], REQUESTS[name]())
             return
         with target.connect() as connection:
             for stage in _stages(REQUESTS[name]()):

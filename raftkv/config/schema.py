@@ -414,7 +414,10 @@ class SettingsSchema:
 
     # -- Plugins
     plugin_threads: int = _setting(
-        4, Integer(1, 64), "Maximum number of plugin functions that this node runs at once. Further calls wait."
+        4,
+        Integer(1, 64),
+        "Maximum number of plugin functions that this node runs at once. Further calls wait."
+        " The default is lower on a node with little RAM.",
     )
     plugin_max_fuel: int = _setting(
         500_000_000,
@@ -432,7 +435,8 @@ class SettingsSchema:
     plugin_max_memory_bytes: int = _setting(
         64 * MIB,
         Size(64 * KIB, 2 * GIB),
-        "Maximum linear memory of one plugin run, in addition to maxmemory.",
+        "Maximum linear memory of one plugin run, in addition to maxmemory."
+        " The default is lower on a node with little RAM.",
         runtime=True,
     )
     plugin_max_stack_bytes: int = _setting(512 * KIB, Size(16 * KIB, MIB), "Maximum stack size of one plugin run.")
@@ -448,13 +452,15 @@ class SettingsSchema:
     plugin_max_input_bytes: int = _setting(
         8 * MIB,
         Size(KIB, 256 * MIB),
-        "Maximum size of the arguments and read replies that one plugin run receives.",
+        "Maximum size of the arguments and read replies that one plugin run receives."
+        " The default is lower on a node with little RAM.",
         runtime=True,
     )
     plugin_max_output_bytes: int = _setting(
         4 * MIB,
         Size(KIB, 32 * MIB),
-        "Maximum size of the commands and reply that one plugin run produces.",
+        "Maximum size of the commands and reply that one plugin run produces."
+        " The default is lower on a node with little RAM.",
         runtime=True,
     )
     plugin_max_retries: int = _setting(

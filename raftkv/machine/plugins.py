@@ -21,6 +21,7 @@ from raftkv.machine.components import control_group
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
+from raftkv.store.jobs import table_bytes_max
 from raftkv.store.keyspace import Keyspace
 
 PLUGINS: Final = b"plugins"
@@ -73,20 +74,22 @@ class Plugins:
             case [b"ADD" | b"REPLACE" as verb, name, module, *functions]:
                 if context.keyspace.slot_states is not None:
                     raise CommandError(NOT_ON_SHARDS)
-                self._check_room(name, module, replace=verb == b"REPLACE")
+                bytes_max = min(TOTAL_BYTES_MAX, table_bytes_max(context.keyspace.job_limits))
+                self._check_room(name, module, bytes_max, replace=verb == b"REPLACE")
                 self.by_name[name] = Plugin(module, tuple(functions), sha256(module).digest())
                 self._update_checksum()
                 return 1
         raise CommandError("this change of plugins cannot be read")
 
-    def _check_room(self, name: bytes, module: bytes, *, replace: bool) -> None:
+    def _check_room(self, name: bytes, module: bytes, bytes_max: float, *, replace: bool) -> None:
         old = self.by_name.get(name)
         if old is None and len(self.by_name) >= PLUGINS_MAX:
             raise CommandError(f"there are already {PLUGINS_MAX} plugins; remove one with PLUGIN.DELETE")
         if old is not None and not replace and old.module != module:  # a retry of the same request succeeds
             raise CommandError(f"plugin '{printable_arg(name)}' already exists; add REPLACE to replace it")
-        if self.module_bytes - (0 if old is None else len(old.module)) + len(module) > TOTAL_BYTES_MAX:
-            raise CommandError(f"all plugins together may have {TOTAL_BYTES_MAX} bytes; remove one with PLUGIN.DELETE")
+        added = len(module) - (0 if old is None else len(old.module))
+        if added > 0 and self.module_bytes + added > bytes_max:
+            raise CommandError(f"all plugins together may have {bytes_max} bytes; remove one with PLUGIN.DELETE")
 
     def packed(self) -> bytes:
         return encode_msgpack(dict(sorted(self.by_name.items()))) if self.by_name else b""

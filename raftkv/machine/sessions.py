@@ -4,13 +4,15 @@ Sessions are part of the replicated state. Each keeps the replies that its clien
 request whose sequence number is among them is not run again. A session that is idle for its TTL, measured by entry
 timestamps, expires on every replica at the same entry.
 
-Under ``maxmemory``, each size of reply has a share of the spare RAM, so that longer replies never displace shorter ones:
+Under ``maxmemory``, each size of reply has a table's share of the spare RAM, so that longer replies never displace
+shorter ones. Above that share:
 
-======  =====  ==========================================================================================
-large   1/2    Those that were sent, or whose session is idle, are dropped. Failing that, a request is refused.
-medium  1/4    Those of the least recently used sessions are dropped.
-short   1/2    The least recently used sessions are evicted.
-======  =====  ==========================================================================================
+======  ==========================================================================================
+large   Those that were sent, or whose session is idle, are dropped. Once the others take half of
+        the spare RAM, a request is refused.
+medium  Those of the least recently used sessions are dropped.
+short   The least recently used sessions are evicted.
+======  ==========================================================================================
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES, SessionRequest
 from raftkv.protocol.replies import OK, Reply
+from raftkv.store.jobs import table_share
 from raftkv.store.keyspace import Keyspace
 
 SESSIONS_MAX: Final = 65_536
@@ -233,7 +236,7 @@ class Sessions:
         return [request for request in self._large if request in sent or by_id[request[0]].used_ms + IDLE_MS <= now_ms]
 
     def _trim_large(self, now_ms: int) -> None:
-        excess = sum(self._large.values()) - self.spare_bytes // 2
+        excess = sum(self._large.values()) - table_share(self.spare_bytes)
         droppable = self._droppable(now_ms) if excess > 0 else []
         for identity, sequence in sorted(droppable, key=lambda request: (self.by_id[request[0]].used_ms, request)):
             if excess > 0:
@@ -265,13 +268,13 @@ class Sessions:
         for session in takewhile(lambda item: item.used_ms >= since, reversed(self.by_id.values())):
             self._count(session)
             self._counted_ms = max(self._counted_ms, session.used_ms)
-        short_max, medium_max = (max(self.spare_bytes // share, 2 * MEDIUM_REPLY_BYTES) for share in (2, 4))
-        if self._medium_bytes > medium_max:
-            self._drop_medium(self._medium_bytes - medium_max * 7 // 8)
-        if self._short_bytes > short_max:
-            for identity in takewhile(lambda _: self._short_bytes > short_max * 7 // 8, [*self.by_id]):
+        share = max(table_share(self.spare_bytes), 2 * MEDIUM_REPLY_BYTES)
+        if self._medium_bytes > share:
+            self._drop_medium(self._medium_bytes - share * 7 // 8)
+        if self._short_bytes > share:
+            for identity in takewhile(lambda _: self._short_bytes > share * 7 // 8, [*self.by_id]):
                 self.close(identity)
-        self._room = min(short_max - self._short_bytes, medium_max - self._medium_bytes)
+        self._room = share - max(self._short_bytes, self._medium_bytes)
 
     def _drop_medium(self, excess: int) -> None:
         for session in self.by_id.values():

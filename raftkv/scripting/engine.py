@@ -92,6 +92,8 @@ _EXTENSIONS: Final = {
 _SMALL_SPARE_BYTES: Final = 128 * 1024 * 1024
 _SMALL_SHARED_KIB: Final = 8 * 1024
 """The shared state's limit on nodes with less spare RAM. A script can use twice that before it asks the budget."""
+_HEAP_BYTES_PER_KIB: Final = 1536
+"""Lua does not count what the allocator adds to each of its small objects."""
 _COMPILED_MAX: Final = 1000
 _STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
@@ -507,7 +509,7 @@ class Engine:
 
     def _hold_heap(self, kib: float) -> bool:
         """Set the size that the budget holds for the heap, and return whether that fits."""
-        more = int(max(kib, 0) * 1024) - self._heap_bytes
+        more = int(max(kib, 0) * _HEAP_BYTES_PER_KIB) - self._heap_bytes
         if (fits := self._fits(more)) and self.budget is not None:
             self.budget.hold(more)
             self._heap_bytes += more

@@ -37,7 +37,7 @@ from raftkv.server.connections import (
 from raftkv.server.context import has_database
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
-from raftkv.server.memory import BufferDefaults, HeapTrimmer, LazyFreeing, YoungGenerationLimit
+from raftkv.server.memory import BufferDefaults, LazyFreeing, YoungGenerationLimit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.offsite import BACKUP_SERVICE, OffsiteCopies, backup_connection
 from raftkv.server.plugins import PluginService
@@ -88,7 +88,7 @@ class ServerNode:
         self.clients, self.access, self.tls = clients, access, tls
         self.recovery, self.started, self.now = recovery, recovery.began, clock.monotonic()
         self.log = logs.get_logger("raftkv.server")
-        self._defaults, self._sized_for = BufferDefaults(disk.tier.available), settings
+        self._defaults, self._sized_for, self._taken = BufferDefaults(disk.tier.available), settings, 0
         self.settings = settings = self._sized_settings()
         self.run_id = secrets.token_hex(20)
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
@@ -119,7 +119,6 @@ class ServerNode:
         group.shards.control.health = partial(group_health, self)
         self.proxy = Proxy(self)
         self.plugins = PluginService(self)
-        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
         offsite = OffsiteCopies(self, group.raft)
         self.scheduled_backups, self.restorable = offsite.state, offsite.restorable
 
@@ -141,7 +140,6 @@ class ServerNode:
             group,  # after the supervisor, so that clients are closed before the group stops
             YoungGenerationLimit(thread_cpu_clock(), lambda: self.memory.resident_bytes - self.memory.used),
             LazyFreeing(self.clock.monotonic),
-            Periodic(self._trim_heap),
         )
         self._components.attach(group.events)
         self._components.apply_settings(settings)
@@ -152,11 +150,6 @@ class ServerNode:
 
     def _pending_bytes(self) -> int:
         return self.forwarder.pending_bytes() + self.proxy.writes.size
-
-    def _trim_heap(self) -> None:
-        """Return the holes that buffers leave. The tier does so by itself, and sooner."""
-        if self.memory.own_limit and not self.tier.enabled:
-            self._trimmer.step(self.now, self.memory.used, self.memory.available)
 
     def _report_health(self) -> None:
         """Let the other members know this node's most serious problem."""
@@ -236,13 +229,14 @@ class ServerNode:
         self._follow_maxmemory()
 
     def _follow_maxmemory(self) -> None:
-        if self._sized_for is not self.memory.settings:
-            self._sized_for = self.memory.settings
+        taken = self.memory.taken_bytes  # a small decrease is ignored, because a change visits every connection
+        if self._sized_for is not self.memory.settings or not self._taken // 2 <= taken <= self._taken:
+            self._sized_for, self._taken = self.memory.settings, taken
             if (settings := self._sized_settings()) is not self.settings:
                 self.change_settings(settings)
 
     def _sized_settings(self) -> Settings:
-        if not (changes := self._defaults.changes(self.settings, self._sized_for)):
+        if not (changes := self._defaults.changes(self.settings, self._sized_for, self._taken)):
             return self.settings
         self.log.info("defaults are sized for this node's RAM", **changes)
         return replace(self.settings, **changes)

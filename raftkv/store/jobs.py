@@ -12,8 +12,9 @@ from typing import Final
 
 import msgspec
 
-TABLE_SHARE: Final = 4
-"""Each table that clients can fill outside ``maxmemory`` may take this fraction of the spare RAM."""
+TABLE_SHARE: Final = 16
+"""There are about a dozen tables. Even if all are full, RAM must remain for the clients' buffers and for a request."""
+TABLE_BYTES_MIN: Final = 4 * 1024 * 1024
 
 
 class JobLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -36,6 +37,11 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.astuple(self)[: None if self.request_bytes_max else -1]
 
 
+def table_share(spare_bytes: int) -> int:
+    """Return the part of the spare RAM for each table that clients can fill outside ``maxmemory``."""
+    return max(spare_bytes // TABLE_SHARE, min(spare_bytes // 4, TABLE_BYTES_MIN))
+
+
 def table_bytes_max(limits: JobLimits | None) -> float:
-    """Return the limit for each of these: loaded scripts and functions, cached scripts, and the names of watched keys."""
-    return limits.request_bytes_max // TABLE_SHARE if limits is not None and limits.request_bytes_max else math.inf
+    """Return the :func:`table_share` of a replicated table, which follows from the log."""
+    return table_share(limits.request_bytes_max) if limits is not None and limits.request_bytes_max else math.inf

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from persistence.directory import DataDirectory
 from raftkv.config import Settings
@@ -33,7 +33,7 @@ from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
 from raftkv.server.handover import HandoverListener
 from raftkv.server.link_reports import LinkReports
-from raftkv.server.memory import CLIENTS_SHARE, Cursors, MemoryBudget, MemoryManager, window_bytes
+from raftkv.server.memory import CLIENTS_SHARE, Cursors, HeapTrimmer, MemoryBudget, MemoryManager, window_bytes
 from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
 from raftkv.server.reads import Readers, ReplyPacer
@@ -57,13 +57,16 @@ from raftkv.server.writes import (
     SentReplies,
     Ticker,
 )
-from raftkv.store.jobs import TABLE_SHARE
+from raftkv.store.jobs import table_share
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftkv.server.eventual import EventualDatabases, EventualStorage
     from raftkv.store.keyspace import Database
+
+LARGE_ENTRY_S: Final = 0.01
+"""An entry that is applied faster cannot have allocated much."""
 
 
 class RaftGroup(Component):
@@ -115,6 +118,7 @@ class RaftGroup(Component):
 
         submit, rng = self.forwarder.submit, Random()  # noqa: S311 -- for SRANDMEMBER and eviction samples
         raft.replica.reads.after_input = self.input_round.call_soon
+        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, disk.tier.available, rng)
         self.tier = TierService(disk.tier, self.memory, machine, clock.monotonic, log)
         self.tier.prefetcher.attach(raft.replica, raft.advance)
@@ -318,14 +322,21 @@ class RaftGroup(Component):
             self.pubsub.publish_from_script,
         )
 
+    def _trim_heap(self) -> None:
+        """Return the holes that buffers and scripts leave, because the next request may need one large block."""
+        if self.memory.own_limit:
+            self._trimmer.check(self.memory.used, self.memory.available)
+
     def _share_spare_ram(self) -> None:
         """Measure the process, and size the local tables that clients can fill outside ``maxmemory``."""
+        self._trim_heap()
         self.memory.resident_bytes = read_process_usage().rss_bytes
-        self._process.clients.tracking_bytes_max = share = self.memory.spare_bytes // TABLE_SHARE
-        self.pubsub.limit_memory(2 * share, self.raft.links.unsent_bytes)
+        self._process.clients.tracking_bytes_max = share = table_share(self.memory.spare_bytes)
+        self.pubsub.limit_memory(share, self.raft.links.unsent_bytes)
 
     def _memory_use(self) -> Memory:
-        return Memory(self.memory.used, self.memory.limit, self.memory.tiers)
+        memory = self.memory
+        return Memory(memory.used, memory.limit, memory.tiers, spare=min(memory.spare_bytes, memory.peer_spare_bytes))
 
     def _eventual_views(self) -> Mapping[int, Database]:
         return self.eventual.views()
@@ -337,6 +348,8 @@ class RaftGroup(Component):
         much.
         """
         self._apply_seconds.observe(seconds)
+        if seconds > LARGE_ENTRY_S:
+            self._trim_heap()
         if self.pubsub.entry_messages:
             self.pubsub.deliver_entry()
 

@@ -24,7 +24,7 @@ from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group, jobs_group, reclaim_group
 from raftkv.server.memory.eviction import DrawKeys, EvictionSelector
-from raftkv.server.memory.limits import effective_settings, tier_limit
+from raftkv.server.memory.limits import BASE_BYTES, effective_settings, tier_limit
 from raftkv.store.cold import ColdStore
 from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.store.extensions import extension_bytes, reclaimable_bytes
@@ -58,10 +58,14 @@ better victims.
 """
 MAX_HEADROOM_BYTES: Final = 1 << 60
 PROCESS_BYTES: Final = 128 * 1024 * 1024
-"""The approximate memory overhead of a busy node, besides its data."""
-REQUEST_BYTES_MIN: Final = 16 * 1024 * 1024
-"""What a request may use beyond ``maxmemory``, however little RAM is left."""
+"""The overhead of a busy node: BASE_BYTES, and a reserve for what no budget counts, such as the start of Lua's heap."""
+RAM_BYTES_MIN: Final = 384 * 1024 * 1024
+"""The least RAM in which a node survives full tables, full buffers and the largest request at once, as measured."""
+SPARE_SHARE_MIN: Final = 16
+REQUEST_BYTES_MIN: Final = 24 * 1024 * 1024
+"""However little RAM is left, a request may use 1 / SPARE_SHARE_MIN of it, and this much, beyond ``maxmemory``."""
 SPARE_STEPS: Final = 64
+SPARE_STEP_BYTES_MIN: Final = 16 * 1024 * 1024
 TIER_BURST_SHARE: Final = 4
 """Under tiering, the entries in flight may add this fraction of the machine's memory, or ``maxmemory`` if that is more.
 Values are spilled after each entry, so this ceiling only keeps a single entry from exhausting the machine.
@@ -254,10 +258,21 @@ class MemoryBudget:
 
         It shrinks by whatever else the process holds, so that the limits which follow from it do not add up.
         """
-        limit = self.tier_limit or self.limit
-        excess = max(self.pinned - limit, 0) + max(self.resident_bytes - self.used - PROCESS_BYTES, 0)
-        excess -= excess % max(self.available // SPARE_STEPS, REQUEST_BYTES_MIN)  # so that it seldom changes
-        return max(self.available - limit - excess - PROCESS_BYTES, self.available // REQUEST_SHARE, REQUEST_BYTES_MIN)
+        excess = max(self.pinned - (self.tier_limit or self.limit), 0)
+        excess += max(self.resident_bytes - self.used - BASE_BYTES, 0)
+        excess -= excess % max(self.available // SPARE_STEPS, SPARE_STEP_BYTES_MIN)  # so that it seldom changes
+        return self._spare_after(excess)
+
+    @property
+    def taken_bytes(self) -> int:
+        """How far :attr:`spare_bytes` has shrunk, less what is free under ``maxmemory``. It is 0 without a limit."""
+        free = max(self.own_limit - self.used, 0)
+        free -= free % SPARE_STEP_BYTES_MIN
+        return max(self._spare_after(0) - self.spare_bytes - free, 0) if self.own_limit else 0
+
+    def _spare_after(self, excess: int) -> int:
+        left = self.available - (self.tier_limit or self.limit) - PROCESS_BYTES - excess
+        return max(left, self.available // SPARE_SHARE_MIN, REQUEST_BYTES_MIN)
 
     @property
     def min_eviction_bytes(self) -> int:

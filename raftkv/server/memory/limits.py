@@ -7,10 +7,11 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.config import CLUSTER_WIDE, TIER_POLICY, ConfigError, Settings, change
+from raftkv.store.jobs import table_share
 from raftkv.util.setting_types import GIB, MIB, MemoryLimit
 
 CLIENTS_SHARE: Final = 8
-"""The clients' buffers get 1 / CLIENTS_SHARE of the RAM, and so do the writes that wait for the log."""
+"""The clients' buffers get 1 / CLIENTS_SHARE of the RAM, and so do the writes that wait for the log, and plugins."""
 WINDOW_SHARE: Final = 128
 """Writes move through the log in portions of 1 / WINDOW_SHARE of the RAM, because each step makes a copy."""
 BASE_BYTES: Final = 96 * MIB
@@ -18,6 +19,9 @@ BASE_BYTES: Final = 96 * MIB
 REQUEST_COPIES: Final = 8
 REPLY_COPIES: Final = 3
 """How many times its size a forwarded write, or a reply, takes at its peak."""
+PLUGIN_RUN_BYTES: Final = 128 * MIB
+"""What one run takes at the usual limits, with the copies of its input and output."""
+_PLUGIN_LIMITS: Final = ("plugin_max_memory_bytes", "plugin_max_input_bytes", "plugin_max_output_bytes")
 _STOCK: Final = Settings()
 
 
@@ -48,26 +52,37 @@ class BufferDefaults:
         self._defaults: dict[str, int] = {}
         """The defaults in force. A setting with any other value was chosen by the operator, and stays."""
 
-    def changes(self, settings: Settings, memory: Settings) -> dict[str, Any]:
-        """Return the new values for ``settings``, given the ``maxmemory`` and the policy in ``memory``."""
-        before, self._defaults = self._defaults, self._derive(settings, memory)
-        return {
+    def changes(self, settings: Settings, memory: Settings, taken: int = 0) -> dict[str, Any]:
+        """Return the new values for ``settings``, given the ``maxmemory`` and the policy in ``memory``, and the spare
+        RAM that tables and buffers have ``taken``.
+        """
+        changes = {
             name: value
-            for name, value in self._defaults.items()
-            if value != getattr(settings, name) == before.get(name, getattr(_STOCK, name))
+            for name, value in self._derive(settings, memory, taken).items()
+            if value != getattr(settings, name) == self._defaults.get(name, getattr(_STOCK, name))
         }
+        self._defaults |= changes
+        return changes
 
-    def _derive(self, settings: Settings, memory: Settings) -> dict[str, int]:
+    def _derive(self, settings: Settings, memory: Settings, taken: int) -> dict[str, int]:
         ram = self._available
         share = max(ram // CLIENTS_SHARE, MIB)
         spare = max(ram - MemoryLimit.in_bytes(memory.maxmemory, ram) - BASE_BYTES, share)
         # Under tiering, the values of a reply have to be loaded too.
         output = share if tier_limit(memory, ram) else max(share, spare // REPLY_COPIES)
-        request = max(spare // REQUEST_COPIES, MIB)
+        if taken:  # a waiting reply is part of that, and must not lower the limit below its own size
+            output = min(output, (spare - taken) // (REPLY_COPIES - 1))
+        request = max((spare - taken) // REQUEST_COPIES, MIB)
         return {
             "client_output_buffer_limit": min(output, _STOCK.client_output_buffer_limit),
             "max_request_bytes": request if request < GIB else 0,
-            "idempotency_max_bytes": min(max(ram // 12, MIB), _STOCK.idempotency_max_bytes),
+            "idempotency_max_bytes": min(table_share(spare), _STOCK.idempotency_max_bytes),
             "max_batch_bytes": min(window_bytes(ram), _STOCK.max_batch_bytes),
             "max_pending_bytes": min(max(share, settings.max_batch_bytes), _STOCK.max_pending_bytes),
+            # Threads are given up first, because a call can wait for one.
+            "plugin_threads": min(max(share // PLUGIN_RUN_BYTES, 1), _STOCK.plugin_threads),
+            **{
+                name: getattr(_STOCK, name) * min(share, PLUGIN_RUN_BYTES) // PLUGIN_RUN_BYTES
+                for name in _PLUGIN_LIMITS
+            },
         }

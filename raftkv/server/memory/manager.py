@@ -18,7 +18,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.memory import MemoryState
 from raftkv.serialization import encode_msgpack
-from raftkv.server.memory.budget import MAX_HEADROOM_BYTES, PROCESS_BYTES, MemoryBudget
+from raftkv.server.memory.budget import MAX_HEADROOM_BYTES, PROCESS_BYTES, RAM_BYTES_MIN, MemoryBudget
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
@@ -216,11 +216,12 @@ class MemoryManager(Component):
             self._log.info("memory limit", maxmemory=limit, policy=policy, by_config_set=given or "nothing")
             if policy == TIER_POLICY and not budget.own_limit:
                 self._log.warning("maxmemory_policy tier moves nothing to disk until maxmemory is set")
-            if limit and 2 * limit + PROCESS_BYTES > budget.available:
+            if limit and (needed := max(2 * limit + PROCESS_BYTES, RAM_BYTES_MIN)) > budget.available:
                 self._log.warning(
-                    "maxmemory leaves too little RAM for a snapshot under heavy writes, which may double the memory use",
+                    "maxmemory leaves too little RAM for a snapshot under heavy writes, or for the largest requests",
                     maxmemory=limit,
                     available=budget.available,
+                    needed=needed,
                 )
         severity = 2 if self._memory.full else int(budget.above_warning)
         if severity > self._severity:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from http.client import HTTPConnection
 
 import pytest
 import redis
 
 from benchmarks.cgroup import MemoryGroup
+from chaos.cluster import wait_until
 from chaos.fuzz import resources
 from chaos.fuzz.checks import CheckError
 from chaos.fuzz.resources_target import Target
@@ -145,14 +147,22 @@ def test_buffers_under_a_memory_cap(make_target, monkeypatch, topology, policy, 
         resources.run(target, [*resources.BUFFER_REQUESTS], keys)
 
 
+def is_removed(group):
+    with suppress(OSError):
+        group.__exit__()
+        return True
+    return False
+
+
 @contextmanager
-def capped(target, monkeypatch):
+def capped(target, monkeypatch, ram=resources.RAM):
     """Start each node in a control group. It must be a child of this process, to inherit the group."""
     with ExitStack() as stack:
         for number, shard in enumerate(target.cluster.shards):
             groups = [stack.enter_context(MemoryGroup(f"fuzz-{number}-{node}")) for node in range(len(shard.members))]
             for group in groups:
-                group.limit(resources.RAM)
+                group.limit(ram)
+                stack.callback(wait_until, partial(is_removed, group), "the nodes' children have exited")
             starts = [group.entered()(shard.start) for group in groups]
             monkeypatch.setattr(shard, "start", lambda node, starts=starts: starts[node](node))
         stack.callback(target.cluster.close)

@@ -143,7 +143,7 @@ def test_a_push_completes_if_its_session_gives_way_to_those_that_it_serves(stage
     stage.do(f"SET k {'x' * 500}")
     pusher, *others = stage.open(14)
     for client, session in enumerate(others):
-        stage.apply(*(request(session, sequence, "GETEX k") for sequence in range(1, 61)))
+        stage.apply(*(request(session, sequence, "GETEX k") for sequence in range(1, 31)))
         stage.apply(block_group(HERE, client, 1, 0, 0, words("BLPOP q 0"), SessionRequest(session, 100, 0)))
     ((reply, _),) = stage.apply(request(pusher, 1, f"RPUSH q {('y' * 480 + ' ') * 12}{'z' * 9000}"))
     assert (reply, pusher in stage.machine.sessions.by_id) == (b":13\r\n", False)
@@ -231,7 +231,7 @@ def test_too_many_short_replies_evict_the_oldest_sessions(stage):
     stage.do(f"SET k {'x' * 500}")
     sessions = stage.open(3)
     for session in sessions:
-        stage.apply(*(request(session, sequence, "GET k") for sequence in range(1, 300)))
+        stage.apply(*(request(session, sequence, "GET k") for sequence in range(1, 150)))
     assert [*stage.machine.sessions.by_id] == sessions[1:]
 
 

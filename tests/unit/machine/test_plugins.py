@@ -12,6 +12,7 @@ from raftkv.machine.plugins import delete_group, load_group
 from raftkv.machine.required_versions import group_requirement
 from raftkv.machine.sessions import RESULT
 from raftkv.protocol.encoder import encode_commands
+from raftkv.store.jobs import JobLimits
 from raftkv.versions import V9
 
 
@@ -38,6 +39,13 @@ def test_a_plugin_is_replaced_only_on_request_and_survives_a_snapshot():
     assert group_requirement(delete_group(b"a")).version == V9
     with pytest.raises(InvariantError, match="damaged"):
         copy.plugins.restore(machine.plugins.packed()[:-1], copy.keyspace)
+
+
+def test_the_table_has_a_share_of_the_spare_ram():
+    machine = StateMachine()
+    machine.keyspace.job_limits = JobLimits(False, (), 0, 0, 128 << 20)
+    assert load(machine, b"a", bytes(8 << 20)) == 1
+    assert f"may have {8 << 20} bytes" in str(load(machine, b"b", b"x"))
 
 
 def test_the_table_is_bounded(monkeypatch):

@@ -1,0 +1,238 @@
+"""A node with the RAM that the capacity page asks for survives all worst cases at once, under a real memory cap."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+from itertools import chain
+from random import Random
+
+import pytest
+
+from chaos.cluster import wait_until
+from chaos.fuzz import resources
+from chaos.fuzz.resources import MIB
+from chaos.fuzz.resources_target import TIMEOUT_S
+from chaos.shards import slot_of
+from raftkv.admin.resp import encode
+from raftkv.protocol.typed import ErrorText
+from raftkv.server.memory.budget import PROCESS_BYTES, RAM_BYTES_MIN
+from tests.forks import NEW_INTERPRETER
+from tests.integration.server import test_resources
+from tests.integration.server.test_resources import capped, needs_root
+
+make_target = test_resources.make_target
+pytestmark = [pytest.mark.soak, needs_root]
+NAME_BYTES = 200_000
+FILL_MEMORY = """(loop (br_if 0 (i32.ge_s (memory.grow (i32.const 1)) (i32.const 0))))
+(memory.fill (i32.const 0) (i32.const 1) (i32.mul (memory.size) (i32.const 65536))) (loop (br 0))"""
+LARGEST = [
+    "script fills its heap",
+    "script publishes",
+    "wide transaction",
+    "many large writes",
+    "many large replies",
+    "many transaction replies",
+]
+
+
+class Clients(ExitStack):
+    """Each method fills one table or buffer, by offering it more than its share. The connections stay open."""
+
+    def __init__(self, target, ram):
+        super().__init__()
+        self.target, self.ram = target, ram
+
+    def connect(self):
+        return self.enter_context(self.target.connect())
+
+    def names(self, size=NAME_BYTES):
+        return (b"%d" % number + b"x" * size for number in range(self.ram // 8 // size))
+
+    def until_refused(self, commands):
+        connection = self.connect()
+        refusal = next(reply for command in commands if isinstance(reply := connection.call(*command), ErrorText))
+        assert refusal.startswith(("OOM", "TRYAGAIN")), refusal
+
+    def setting(self, name):
+        return int(self.connect().request("CONFIG", "GET", name)[1])
+
+    def blocked_clients(self):
+        other = self.connect()
+        for name in self.names(MIB // 2):
+            with suppress(OSError):
+                self.connect().send(encode(["BLPOP", name, 3600]))
+            other.request("DEL", "absent")
+
+    def subscriptions(self):
+        self.until_refused(["SUBSCRIBE", name] for name in self.names())
+
+    def loaded_scripts(self):
+        self.until_refused(["SCRIPT", "LOAD", b"return #'%s'" % name] for name in self.names())
+
+    def cached_scripts(self):
+        connection = self.connect()
+        for name in self.names():
+            connection.request("EVAL", b"return -#'%s'" % name, 0)
+
+    def session_replies(self):
+        connection = self.connect()
+        for size, replies in ((200, 1000), (50_000, 100), (MIB // 2, 4)):
+            connection.request("SET", "reply", bytes(size))
+            for _ in range(self.ram // 16 // replies // (size + 400)):
+                run = "RAFT.SESSION", "RUN", connection.request("RAFT.SESSION", "OPEN")
+                connection.send(b"".join(encode([*run, at + 1, 0, "GETEX", "reply"]) for at in range(replies)))
+                for _ in range(replies):
+                    connection.read()
+
+    def idempotency_keys(self):
+        connection = self.connect()
+        connection.request("SET", "reply", bytes(NAME_BYTES))
+        for number, _ in enumerate(self.names()):
+            for command in (["MULTI"], ["GETEX", "reply"], ["RAFT.ONCE", number, ""]):
+                connection.call(*command)
+
+    def watched_keys(self):
+        connection = self.connect()
+        for name in self.names():
+            connection.request("WATCH", name)
+            connection.request("UNWATCH")
+
+    def tracked_keys(self):
+        connection = self.connect()
+        connection.request("CLIENT", "TRACKING", "ON")
+        for name in self.names():
+            connection.request("GET", name)
+
+    def data(self):
+        connection, rng = self.connect(), Random(1)
+        connection.request("SET", "{large}:read", bytes(100_000))
+        for number in range(self.ram // 2 // 200_000):
+            connection.call("SET", f"s:{number}", rng.randbytes(200_000))
+
+    def client_buffers(self):
+        """These clients stay below the limit together, so that the next ones are the largest."""
+        for _ in range(self.ram // 9 // (MIB // 4)):
+            with suppress(OSError):
+                self.connect().send(encode(["SET", "unfinished", bytes(MIB // 4)])[:-3])
+
+    def plugins(self):
+        from tests.plugin_modules import plugin  # it needs wasmtime, which is optional
+
+        self.connect().request("PLUGIN.LOAD", "p", plugin(fill=[FILL_MEMORY]))
+        resources.send_together(self.target, 4, [["PLUGIN.CALL", "p", "fill", "0"]])
+
+    def snapshot(self):
+        connection = self.connect()
+        wait_until(lambda: not isinstance(connection.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
+
+    def watch_replay(self):
+        """Return the kind of the first message, because the replay may fail for lack of memory."""
+        with self.target.connect() as connection:
+            connection.request("HELLO", 3)
+            index = connection.request("RAFT.WATCH", "KEY", "absent")
+            connection.request("RAFT.UNWATCH")
+            connection.request("DEL", "s:9")
+            connection.request("RAFT.WATCH", "KEY", "s:9", "FROM", index + 1)
+            while (message := connection.read())[-1] == []:
+                pass
+            return message[0]
+
+    def largest_requests(self):
+        requests = {name: (resources.CROWDS.get(name, [1])[0], resources.REQUESTS[name]()) for name in LARGEST}
+        requests["largest write"] = 1, [["DEL", Random(1).randbytes(self.setting("max-request-bytes") - 1000)]]
+        requests["largest reply"] = (
+            1,
+            [["MGET", *["{large}:read"] * (self.setting("client-output-buffer-limit") // 101_000)]],
+        )
+        for name, (clients, request) in requests.items():
+            for node in self.target.cluster[0].running:
+                with self.target.cluster[0].connect(node, TIMEOUT_S) as connection:
+                    connection.call("BGSAVE")
+            with suppress(ConnectionError):  # the largest clients are disconnected
+                resources.send_together(self.target, clients, request)
+            report(self.target, name, self.ram)
+
+
+def report(target, step, ram):
+    """Check the peaks, and print them for ``pytest -s``."""
+    print(f"{step}: {[peak // MIB for peak in resources.check_peaks(target, step, ram)]} MiB")
+
+
+STEPS = [  # what cannot give way comes first, while its share is the largest
+    Clients.blocked_clients,
+    Clients.subscriptions,
+    Clients.loaded_scripts,
+    Clients.session_replies,
+    Clients.idempotency_keys,
+    Clients.cached_scripts,
+    Clients.watched_keys,
+    Clients.tracked_keys,
+    Clients.data,
+    Clients.plugins,
+    Clients.snapshot,
+    Clients.watch_replay,
+    Clients.largest_requests,
+    Clients.client_buffers,
+    Clients.plugins,
+    Clients.largest_requests,
+]
+
+
+@pytest.mark.parametrize(
+    ("policy", "nodes", "maxmemory"),
+    [("noeviction", 1, 128), ("tier", 3, 128), ("tier", 1, 24), ("noeviction", 1, 448)],
+)
+def test_full_tables_and_the_largest_requests(make_target, monkeypatch, policy, nodes, maxmemory):
+    ram = max(2 * maxmemory * MIB + PROCESS_BYTES, RAM_BYTES_MIN)
+    target = make_target(1, nodes, NEW_INTERPRETER, maxmemory_policy=policy, maxmemory=maxmemory * MIB)
+    with capped(target, monkeypatch, ram), Clients(target, ram) as clients:
+        target.start()
+        for step in STEPS:
+            step(clients)
+            report(target, step.__name__, ram)
+        keys = clients.connect().request("DBSIZE")
+        target.restart()
+        assert clients.connect().request("DBSIZE") == keys
+        report(target, "restart", ram)
+
+
+def test_a_full_tiered_node_has_room_for_a_watch_replay(make_target, monkeypatch):
+    target = make_target(1, 1, NEW_INTERPRETER, maxmemory=128 * MIB)
+    with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
+        target.start()
+        clients.data()
+        clients.snapshot()
+        assert clients.watch_replay() == b"changes"
+
+
+def large_slots():
+    """Yield the commands that fill a few slots, which all begin on shard 1."""
+    rng = Random(1)
+    yield from (["APPEND", "a", rng.randbytes(MIB)] for _ in range(12))
+    yield from (["ZADD", "d", *range(first, first + 20_000)] for first in range(0, 200_000, 20_000))
+    yield from (["RPUSH", "e", *["ab"] * 10_000] for _ in range(150))
+    yield from (["SET", f"{{h}}{number}", rng.randbytes(MIB)] for number in range(32))
+    yield from (["APPEND", "i", rng.randbytes(MIB)] for _ in range(48))
+    yield from (["SET", f"{{l}}{number}", rng.randbytes(MIB)] for number in range(150))
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_slots_move_between_full_nodes_or_stay(make_target, monkeypatch, nodes):
+    target = make_target(2, nodes, NEW_INTERPRETER, maxmemory=128 * MIB)
+    cluster = target.cluster
+    with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
+        target.start()
+        connection = clients.connect()
+        for command in chain(large_slots(), (["SET", f"{{b}}{number}", bytes(MIB)] for number in range(140))):
+            connection.request(*command)
+        keys = connection.request("DBSIZE")
+        for key in "adeh":
+            assert cluster.move_key(key, 0, "FORCE")["plan"]
+            report(target, f"moving {key}", RAM_BYTES_MIN)
+        for key in "il":
+            cluster.move_key(key, 0, "FORCE", wait=False)
+            refusal = f"slot {slot_of(key)} needs about"
+            wait_until(lambda refusal=refusal: refusal in cluster.status()["last_error"], "the refusal", TIMEOUT_S)
+            cluster.admin("CANCEL")
+            cluster.wait_idle()
+        assert connection.request("DBSIZE") == keys
