@@ -286,7 +286,7 @@ def _run_stage(target: Target, connection: Connection, stage: Request, name: str
             _run_stage(target, connection, [command], name)
 
 
-def send_together(target: Target, clients: int, request: Request) -> None:
+def _send_together(target: Target, clients: int, request: Request) -> None:
     with ExitStack() as stack, ThreadPoolExecutor(clients) as pool:
         connections = [stack.enter_context(target.connect()) for _ in range(clients)]
         for sent in [pool.submit(_send, connection, request) for connection in connections]:
@@ -318,7 +318,7 @@ def _request(target: Target, name: str) -> None:
             _take_together(target, name)
             return
         if name in CROWDS:
-            send_together(target, CROWDS[name][0], REQUESTS[name]())
+            _send_together(target, CROWDS[name][0], REQUESTS[name]())
             return
         with target.connect() as connection:
             for stage in _stages(REQUESTS[name]()):

@@ -36,7 +36,7 @@ def log_every_command():
 def keep_stock_defaults():
     from raftkv.server.memory import BufferDefaults
 
-    inject(BufferDefaults, "changes", lambda _self, _settings, _memory: {})
+    inject(BufferDefaults, "changes", lambda _self, _settings, _memory, _taken=0: {})
 
 
 def keep_loaded_values_in_savepoints():

@@ -33,7 +33,15 @@ from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
 from raftkv.server.handover import HandoverListener
 from raftkv.server.link_reports import LinkReports
-from raftkv.server.memory import CLIENTS_SHARE, Cursors, HeapTrimmer, MemoryBudget, MemoryManager, window_bytes
+from raftkv.server.memory import (
+    CLIENTS_SHARE,
+    Cursors,
+    HeapTrimmer,
+    MemoryBudget,
+    MemoryManager,
+    release_free_memory,
+    window_bytes,
+)
 from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
 from raftkv.server.reads import Readers, ReplyPacer
@@ -118,7 +126,9 @@ class RaftGroup(Component):
 
         submit, rng = self.forwarder.submit, Random()  # noqa: S311 -- for SRANDMEMBER and eviction samples
         raft.replica.reads.after_input = self.input_round.call_soon
-        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
+        release_free_memory()  # what loading the snapshot has left, because the log may hold the largest requests
+        self._trimmer, self._entry_trimmer = (HeapTrimmer(lambda: read_process_usage().rss_bytes) for _ in range(2))
+        self._entry_trimmer.check(0, 0)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, disk.tier.available, rng)
         self.tier = TierService(disk.tier, self.memory, machine, clock.monotonic, log)
         self.tier.prefetcher.attach(raft.replica, raft.advance)
@@ -326,6 +336,7 @@ class RaftGroup(Component):
         """Return the holes that buffers and scripts leave, because the next request may need one large block."""
         if self.memory.own_limit:
             self._trimmer.check(self.memory.used, self.memory.available)
+            self._entry_trimmer.check(0, self.memory.available)
 
     def _share_spare_ram(self) -> None:
         """Measure the process, and size the local tables that clients can fill outside ``maxmemory``."""
@@ -348,8 +359,8 @@ class RaftGroup(Component):
         much.
         """
         self._apply_seconds.observe(seconds)
-        if seconds > LARGE_ENTRY_S:
-            self._trim_heap()
+        if seconds > LARGE_ENTRY_S and self.memory.own_limit:  # after a start, the data's size is not known yet
+            self._entry_trimmer.check(0, self.memory.available)
         if self.pubsub.entry_messages:
             self.pubsub.deliver_entry()
 

@@ -259,7 +259,8 @@ class MemoryBudget:
         It shrinks by whatever else the process holds, so that the limits which follow from it do not add up.
         """
         excess = max(self.pinned - (self.tier_limit or self.limit), 0)
-        excess += max(self.resident_bytes - self.used - BASE_BYTES, 0)
+        # With a margin, because the same tables may take more when the log is replayed.
+        excess += max(self.resident_bytes - self.used - BASE_BYTES, 0) * (5 if self.limit else 4) // 4
         excess -= excess % max(self.available // SPARE_STEPS, SPARE_STEP_BYTES_MIN)  # so that it seldom changes
         return self._spare_after(excess)
 

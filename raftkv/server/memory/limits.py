@@ -70,7 +70,7 @@ class BufferDefaults:
         spare = max(ram - MemoryLimit.in_bytes(memory.maxmemory, ram) - BASE_BYTES, share)
         # Under tiering, the values of a reply have to be loaded too.
         output = share if tier_limit(memory, ram) else max(share, spare // REPLY_COPIES)
-        if taken:  # a waiting reply is part of that, and must not lower the limit below its own size
+        if taken:  # a waiting reply is part of that, and should seldom lower the limit below its own size
             output = min(output, (spare - taken) // (REPLY_COPIES - 1))
         request = max((spare - taken) // REQUEST_COPIES, MIB)
         return {

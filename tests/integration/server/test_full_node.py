@@ -119,7 +119,7 @@ class Clients(ExitStack):
         from tests.plugin_modules import plugin  # it needs wasmtime, which is optional
 
         self.connect().request("PLUGIN.LOAD", "p", plugin(fill=[FILL_MEMORY]))
-        resources.send_together(self.target, 4, [["PLUGIN.CALL", "p", "fill", "0"]])
+        resources._send_together(self.target, 4, [["PLUGIN.CALL", "p", "fill", "0"]])
 
     def snapshot(self):
         connection = self.connect()
@@ -149,7 +149,7 @@ class Clients(ExitStack):
                 with self.target.cluster[0].connect(node, TIMEOUT_S) as connection:
                     connection.call("BGSAVE")
             with suppress(ConnectionError):  # the largest clients are disconnected
-                resources.send_together(self.target, clients, request)
+                resources._send_together(self.target, clients, request)
             report(self.target, name, self.ram)
 
 

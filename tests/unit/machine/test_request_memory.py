@@ -220,7 +220,7 @@ def test_the_memory_of_lua_counts(text):
     assert error_of(node.write(writing)).startswith("OOM this request needs more than")
     assert error_of(node.read(["EVAL_RO", text, 0])).startswith("OOM this request needs more than")
     assert node.read("DBSIZE") == 0
-    assert not isinstance(with_spare(120).write(writing), CommandError)
+    assert not isinstance(with_spare(180).write(writing), CommandError)
 
 
 def test_the_heap_and_the_writes_of_a_script_share_the_budget():

@@ -178,7 +178,7 @@ def test_a_query_hides_only_a_bounded_amount_of_expired_fields(monkeypatch, sett
     assert [code(pair.run(COUNT)) for _ in range(2)] == [expected, None]
 
 
-@pytest.mark.parametrize(("resident", "spare"), [(0, 448), (110, 448), (330, 224), (1000, 64)])
+@pytest.mark.parametrize(("resident", "spare"), [(0, 448), (105, 448), (330, 160), (1000, 64)])
 def test_what_else_the_process_holds_comes_out_of_the_spare_ram(resident, spare):
     budget = MemoryBudget(Settings(maxmemory=448 << 20), StateMachine(), dict, 1 << 30, Random(0))
     budget.resident_bytes = resident << 20
