@@ -12,9 +12,9 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain, islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64
 
 from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, ColdReadError
 from raftkv.fast import ColdValue, holds_cold_values
@@ -48,6 +48,9 @@ _BLOCK_KEYS_MAX: Final = 2 * 1024
 """The maximum number of keys per frame, so that a frame of small values also loads within a few milliseconds."""
 _BLOCK_LAYOUTS_MAX: Final = 256
 """The slots per ``D`` frame. With a million keys, assembling them takes about 20 ms."""
+_JOINED_BYTES_MAX: Final = 8 * CHUNK_BYTES
+_Body: TypeAlias = bytes | list[bytes]
+"""The body of a frame. A large one stays in pieces."""
 
 
 def dump(keyspace: Keyspace) -> Iterator[bytes]:
@@ -83,13 +86,16 @@ def _chunks(keyspace: Keyspace) -> Iterator[bytes]:
     pending: list[bytes] = []
     size = 0
     for body in _bodies(keyspace):
-        pending.append(FRAME.pack(len(body), xxh3_64_intdigest(body)))
-        size += FRAME.size + len(body)
+        pieces, checksum = body if isinstance(body, list) else [body], xxh3_64()
+        for piece in pieces:
+            checksum.update(piece)
+        pending.append(FRAME.pack(length := sum(map(len, pieces)), checksum.intdigest()))
+        size += FRAME.size + length
         if size > 2 * CHUNK_BYTES:  # joining a large body to the rest would copy it once more
             yield b"".join(pending)
-            yield from (body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES))
+            yield from (piece[at : at + CHUNK_BYTES] for piece in pieces for at in range(0, len(piece), CHUNK_BYTES))
         else:
-            pending.append(body)
+            pending += pieces
             if size < CHUNK_BYTES:
                 continue
             yield b"".join(pending)
@@ -97,7 +103,7 @@ def _chunks(keyspace: Keyspace) -> Iterator[bytes]:
     yield b"".join(pending)
 
 
-def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
+def _bodies(keyspace: Keyspace) -> Iterator[_Body]:
     version = keyspace.snapshot_version
     if keyspace.extensions or any(map(_has_cold_values, keyspace.databases)):
         needed = EXTENSIONS_VERSION if keyspace.extensions else COLD_VERSION
@@ -123,7 +129,7 @@ def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
     )
 
 
-def _database_bodies(index: int, database: Database) -> Iterator[bytes]:
+def _database_bodies(index: int, database: Database) -> Iterator[_Body]:
     yield from _index_bodies(index, database)  # before the keys, so that loading the keys fills the indexes
     if database.size:
         buckets = ((slot, database.bucket(slot).detach()) for slot in database.used_slots())
@@ -131,7 +137,7 @@ def _database_bodies(index: int, database: Database) -> Iterator[bytes]:
         yield from _expiry_bodies(index, database)
 
 
-def _delta_bodies(index: int, copy: Database, source: Database) -> Iterator[bytes]:
+def _delta_bodies(index: int, copy: Database, source: Database) -> Iterator[_Body]:
     layouts: list[Layout] = []
 
     def own_keys() -> Iterator[tuple[int, dict[bytes, Any]]]:
@@ -204,9 +210,9 @@ class _KeysFrame:
         """Whether the frame should be written now."""
         return self._size >= CHUNK_BYTES or len(self._keys) >= _BLOCK_KEYS_MAX
 
-    def body(self) -> bytes:
+    def body(self) -> _Body:
         """Serialize the body of the frame."""
-        return b"".join(
+        head = b"".join(
             (
                 KEYS.pack(b"K", self._index, len(self._slots), len(self._keys), not self._all_strings),
                 _little_endian(self._slots),
@@ -215,9 +221,9 @@ class _KeysFrame:
                 _little_endian(self._key_lengths),
                 _little_endian(self._value_lengths),
                 *self._keys,
-                *self._values,
             )
         )
+        return [head, *self._values] if self._size > _JOINED_BYTES_MAX else b"".join((head, *self._values))
 
 
 def _little_endian(column: array[int]) -> bytes:
@@ -227,7 +233,7 @@ def _little_endian(column: array[int]) -> bytes:
     return column.tobytes()
 
 
-def _key_bodies(index: int, buckets: Iterable[tuple[int, dict[bytes, Any]]]) -> Iterator[bytes]:
+def _key_bodies(index: int, buckets: Iterable[tuple[int, dict[bytes, Any]]]) -> Iterator[_Body]:
     cold: list[tuple[bytes, ColdValue]] = []
     block = _KeysFrame(index, cold)
     for slot, bucket in buckets:

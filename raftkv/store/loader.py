@@ -5,8 +5,9 @@ from __future__ import annotations
 import errno
 import gc
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.indexes.collection import Build
 from raftkv.indexes.definitions import Definition
 from raftkv.indexes.search_definition import SearchDefinition
-from raftkv.store.cold import SPILL_BYTES_MIN, Packed, Placement, pack
+from raftkv.store.cold import SPILL_BYTES_MIN, SPILL_COPIES, Packed, Placement, pack
 from raftkv.store.deltas import Layout, assemble
 from raftkv.store.dump_format import (
     COLD_TYPE,
@@ -43,6 +44,7 @@ from raftkv.store.slots import key_slot
 from raftkv.store.timeseries.series import packed_labels
 from raftkv.store.value_types.registry import BY_NUMBER, newest_snapshot_version
 from raftkv.store.value_types.timeseries import TIME_SERIES
+from raftkv.util.callbacks import ignore
 
 _AWAITED: Final = object()
 """Holds the place of a cold value in its slot's table until the loader reaches that value."""
@@ -133,7 +135,9 @@ class IncrementalLoader:
                     if body is None:
                         return True
                     loader.load_frame(body)
-                    if is_serving and body.startswith(b"D"):
+                    body = body[:1]  # or a large value would be in memory three times
+                    loader.unpack_values()
+                    if is_serving and body == b"D":
                         break
             except (struct.error, ValueError, IndexError, KeyError, CommandError, msgspec.DecodeError) as error:
                 raise corrupt_snapshot(f"a frame does not parse ({error})") from error
@@ -169,7 +173,7 @@ class _FrameLoader:
 
     def __init__(self, placement: Placement | None) -> None:
         self._placement = placement
-        self._resident_bytes = 0
+        self._resident_bytes = self._pinned_bytes = 0
         self._awaited = 0
         """The number of cold values whose keys have been loaded, but not the values themselves."""
         self.data_bytes = 0
@@ -183,6 +187,12 @@ class _FrameLoader:
         self._copies: dict[int, int] = {}
         self._allowed = b"H"
         """The kinds of frame that may come next."""
+        self._unpack: Callable[[], None] = ignore
+
+    def unpack_values(self) -> None:
+        """Finish the last frame, once the caller has freed its body."""
+        unpack, self._unpack = self._unpack, ignore
+        unpack()
 
     def load_frame(self, body: bytes) -> None:
         """Load the body of one frame."""
@@ -270,14 +280,22 @@ class _FrameLoader:
         key_lengths = struct.unpack_from(f"<{count}I", body, at)
         value_lengths = struct.unpack_from(f"<{count}Q", body, at + 4 * count)
         keys, at = split_by_lengths(body, key_lengths, at + 12 * count)
-        values: list[Any]
         values, at = split_by_lengths(body, value_lengths, at)
         if at != len(body) or sum(table[slots:]) != count:
             raise corrupt_snapshot("a table of keys has a wrong size")
         self.data_bytes += len(body)
-        if has_kinds:
+        if self._placement is not None:
+            self._resident_bytes += len(body) + count * (KEY_BYTES + ACCOUNTING_BYTES)
+        self._unpack = partial(self._restore, index, table, kinds, keys, values, value_lengths)
+
+    def _restore(
+        self, index: int, table: Sequence[int], kinds: bytes, keys: list[bytes], values: list[Any], sizes: Sequence[int]
+    ) -> None:
+        """``table`` has the slots, and then the number of keys in each."""
+        slots = len(table) // 2
+        if kinds:
             pairs = zip(kinds, values, strict=True)
-            values = [_AWAITED if kind == COLD_TYPE else BY_NUMBER[kind].unpack(raw) for kind, raw in pairs]
+            values[:] = [_AWAITED if kind == COLD_TYPE else BY_NUMBER[kind].unpack(raw) for kind, raw in pairs]
             self._awaited += kinds.count(COLD_TYPE)
         database = self._targets[index]
         ends = accumulate(table[slots:], initial=0)
@@ -288,12 +306,20 @@ class _FrameLoader:
                 if kind == TIME_SERIES.number:
                     database.index_labels(key, value.settings.labels)
         self._index_documents(index, keys, database.raw)
-        if self._placement is not None:
-            self._resident_bytes += len(body) + count * (KEY_BYTES + ACCOUNTING_BYTES)
-            if self._resident_bytes > self._placement.resident_bytes:
-                rows = zip(keys, values, value_lengths, strict=True)
-                packed = [pack(key, value) for key, value, size in rows if size >= SPILL_BYTES_MIN]
-                self.unwritten, self._unwritten_database = list(filter(None, packed)), index
+        if self._placement is not None and self._resident_bytes > self._placement.resident_bytes:
+            rows = zip(keys, values, sizes, strict=True)
+            packed = [pack(key, value) for key, value, size in rows if self._spills(size, self._placement)]
+            self.unwritten, self._unwritten_database = list(filter(None, packed)), index
+
+    def _spills(self, size: int, placement: Placement) -> bool:
+        """Keep values that are too large to move safely, as the tier does, until they alone fill the memory."""
+        if (
+            size * SPILL_COPIES > 2 * placement.store.request_bytes_max
+            and self._pinned_bytes < placement.resident_bytes
+        ):
+            self._pinned_bytes += size
+            return False
+        return size >= SPILL_BYTES_MIN
 
     def _values(self, body: bytes) -> None:
         _, index, count = VALUES.unpack_from(body)

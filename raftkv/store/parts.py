@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from io import BytesIO
 from itertools import accumulate, chain, islice, pairwise
 from typing import Any, Final
 
@@ -23,16 +24,21 @@ def corrupt_snapshot(what: str) -> InvariantError:
     return InvariantError(f"snapshot data is damaged: {what}. Restore this node from a peer or an older snapshot")
 
 
-def pack_parts(parts: Iterable[bytes | bytearray]) -> bytes:
-    """Serialize a list of byte strings."""
+def pack_parts(parts: Iterable[bytes | bytearray], suffix: bytes = b"") -> bytes:
+    """Serialize a list of byte strings, followed by ``suffix``."""
     if len(chunk := [*islice(rest := iter(parts), CHUNK_PARTS)]) < CHUNK_PARTS:
-        return b"".join([struct.pack(f"<I{len(chunk)}I", len(chunk), *map(len, chunk)), *chunk])
-    lengths, contents = [], []
+        return b"".join([struct.pack(f"<I{len(chunk)}I", len(chunk), *map(len, chunk)), *chunk, suffix])
+    head, packed = bytearray(4), BytesIO()  # which grows in place, and gives up its buffer without a copy
     while chunk:
-        lengths.append(struct.pack(f"<{len(chunk)}I", *map(len, chunk)))
-        contents += _compacted(chunk)
+        head += struct.pack(f"<{len(chunk)}I", *map(len, chunk))
+        packed.writelines(_compacted(chunk))
         chunk = [*islice(rest, CHUNK_PARTS)]
-    return b"".join([struct.pack("<I", sum(map(len, lengths)) // 4), *lengths, *contents])
+    struct.pack_into("<I", head, 0, len(head) // 4 - 1)
+    packed.writelines((suffix, head))
+    with packed.getbuffer() as view:  # the lengths come first
+        view[len(head) :] = view[: -len(head)]
+        view[: len(head)] = head
+    return packed.getvalue()
 
 
 def hash_parts(parts: Iterable[bytes]) -> bytes:
@@ -72,6 +78,12 @@ def unpack_parts(raw: bytes) -> tuple[list[bytes], int]:
 def each_part(raw: bytes) -> Iterable[bytes]:
     """Like :func:`unpack_parts`, for a caller that keeps no part as an object."""
     return unpack_parts(raw)[0] if len(raw) < 4 * CHUNK_PARTS else chain.from_iterable(_unpack_chunks(raw))
+
+
+def suffix_of(raw: bytes) -> memoryview:
+    """Return the suffix that was given to :func:`pack_parts`."""
+    (count,), view = struct.unpack_from("<I", raw), memoryview(raw)
+    return view[4 + 4 * count + sum(chain.from_iterable(struct.iter_unpack("<I", view[4 : 4 + 4 * count]))) :]
 
 
 def _unpack_chunks(raw: bytes) -> Iterator[list[bytes]]:

@@ -24,6 +24,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import islice
 from operator import itemgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -35,7 +36,7 @@ from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.id_rows import row_prefixes
-from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
+from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.util.undo import UndoLog, merges
 
 Id: TypeAlias = bytes
@@ -401,32 +402,39 @@ class Stream:
         """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
         block's.
         """
-        parts: list[bytes | bytearray] = [bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))]
+        return pack_parts(self._parts())
+
+    def _parts(self) -> Iterator[bytes | bytearray]:
+        yield from (bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks)))
         fields: tuple[bytes, ...] = ()
         for block in self.open_blocks():
-            parts += (block.first, b"" if block.fields == fields else pack_parts(block.fields), block.rows, block.data)
+            yield from (
+                block.first,
+                b"" if block.fields == fields else pack_parts(block.fields),
+                block.rows,
+                block.data,
+            )
             fields = block.fields
         for name, group in self.groups.items():
-            parts += (name, group.pack())
-        return pack_parts(parts)
+            yield from (name, group.pack())
 
     @classmethod
     def unpack(cls, raw: bytes) -> Stream:
         """Deserialize the output of :meth:`pack`. Raises InvariantError, ValueError or struct.error if the data is
         corrupt.
         """
-        (head, count, *rest), _ = unpack_parts(raw)
+        head, count = islice(rest := iter(each_part(raw)), 2)
         stream = cls()
         stream._counts[:], stream.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
-        end = 4 * _BLOCKS.unpack(count)[0]
         fields: tuple[bytes, ...] = ()
         length = 0
-        for first, names, rows, data in zip(*(rest[at:end:4] for at in range(4)), strict=True):
+        for left in reversed(range(*_BLOCKS.unpack(count))):
+            first, names, rows, data = islice(rest, 4)
             fields = tuple(unpack_parts(names)[0]) if names else fields
             block = Block(first, fields, bytearray(rows), bytearray(data))
             length += block.validate()
-            stream.blocks.append(block.sealed() if 4 * (len(stream.blocks) + 1) < end else block)
-        for name, group in zip(rest[end::2], rest[end + 1 :: 2], strict=True):
+            stream.blocks.append(block.sealed() if left else block)
+        for name, group in zip(rest, rest, strict=True):
             stream.groups[name] = Group.unpack(group)
         if len(head) != _COUNTS.size + len(ID_MIN) or length != len(stream):
             raise corrupt_snapshot("a stream's entries do not match its declared length")

@@ -11,7 +11,7 @@ from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import ZSet
-from raftkv.store.parts import compacted, pack_parts, unpack_parts
+from raftkv.store.parts import compacted, each_part, pack_parts, suffix_of
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
@@ -80,11 +80,11 @@ class SortedSetType(ContainerType[ZSet]):
     def pack(self, value: ZSet, /) -> bytes:
         # Insertion order is observable, for example in DUMP.
         scores = value.scores
-        return pack_parts(scores) + struct.pack(f"<{len(scores)}d", *scores.values())
+        return pack_parts(scores, struct.pack(f"<{len(scores)}d", *scores.values()))
 
     def unpack(self, raw: bytes, /) -> ZSet:
-        members, at = unpack_parts(raw)
-        return ZSet(zip(members, struct.unpack_from(f"<{len(members)}d", raw, at), strict=True))
+        scores = chain.from_iterable(struct.iter_unpack("<d", suffix_of(raw)))
+        return ZSet(zip(each_part(raw), scores, strict=True))
 
     def digest_parts(self, value: ZSet, /) -> Iterable[bytes]:
         scores = struct.pack(f"<{len(value)}d", *map(itemgetter(1), value.items()))
