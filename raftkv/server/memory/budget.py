@@ -60,7 +60,7 @@ MAX_HEADROOM_BYTES: Final = 1 << 60
 PROCESS_BYTES: Final = 128 * 1024 * 1024
 """The overhead of a busy node: BASE_BYTES, and a reserve for what no budget counts, such as the start of Lua's heap."""
 RAM_BYTES_MIN: Final = 384 * 1024 * 1024
-"""The least RAM in which a node survives full tables, full buffers and the largest request at once, as measured."""
+"""The least RAM in which a node is tested with full tables, full buffers and the largest requests at once."""
 SPARE_SHARE_MIN: Final = 16
 REQUEST_BYTES_MIN: Final = 24 * 1024 * 1024
 """However little RAM is left, a request may use 1 / SPARE_SHARE_MIN of it, and this much, beyond ``maxmemory``."""
