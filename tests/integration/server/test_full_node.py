@@ -196,6 +196,39 @@ def test_full_tables_and_the_largest_requests(make_target, monkeypatch, policy, 
         report(target, "restart", ram)
 
 
+def test_a_follower_with_full_tables_installs_a_snapshot(make_target, monkeypatch):
+    settings = {"maxmemory_policy": "noeviction", "log_retain_bytes": 0, "snapshot_log_bytes": 48 * MIB}
+    target = make_target(1, 3, NEW_INTERPRETER, maxmemory=128 * MIB, **settings)
+    cluster = target.cluster[0]
+    with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
+        target.start()
+        for step in STEPS[: STEPS.index(Clients.data) + 1]:
+            step(clients)
+        leader = clients.enter_context(cluster.connect(cluster.leader(), TIMEOUT_S))
+        cluster.pause(follower := cluster.follower())
+        for _ in range(6):
+            for number in range(40):
+                leader.request("DEL", Random(number).randbytes(MIB))
+            wait_until(lambda: not isinstance(leader.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
+        cluster.resume(follower)
+        cluster.wait_converged(TIMEOUT_S)
+        assert "installed the leader's" in cluster.log(follower, 1000)
+        report(target, "the snapshot", RAM_BYTES_MIN)
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "tier"])
+def test_a_node_that_one_queue_has_filled_restarts(make_target, monkeypatch, policy):
+    target = make_target(1, 1, NEW_INTERPRETER, maxmemory_policy=policy, maxmemory=128 * MIB)
+    with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
+        target.start()
+        clients.until_refused(["RPUSH", "queue", *[Random(number).randbytes(50_000)] * 10] for number in range(400))
+        length = clients.connect().request("LLEN", "queue")
+        clients.snapshot()
+        target.restart()
+        assert clients.connect().request("LLEN", "queue") == length
+        report(target, "restart", RAM_BYTES_MIN)
+
+
 def test_a_full_tiered_node_has_room_for_a_watch_replay(make_target, monkeypatch):
     target = make_target(1, 1, NEW_INTERPRETER, maxmemory=128 * MIB)
     with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:

@@ -38,8 +38,8 @@ def test_a_long_list_needs_no_object_for_each_element(work):
 
 @pytest.mark.parametrize("add", ["RPUSH k", "SADD k", "ZADD k 1", "XADD k * f"])
 def test_a_snapshot_needs_one_copy_of_a_large_collection(add):
-    node, size = Node(), 40_000 * 200
-    node.apply(*([*add.encode().split(), b"x%199d" % number] for number in range(40_000)))
+    node, size = Node(), 40_000 * 450  # more than a dump copies to avoid copy-on-write
+    node.apply(*([*add.encode().split(), b"x%449d" % number] for number in range(40_000)))
     chunks = [*dump(node.machine.keyspace)]
     tracemalloc.start()
     try:
