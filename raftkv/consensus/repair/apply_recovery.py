@@ -20,6 +20,9 @@ An abort must never undo an acknowledged write. Two rules ensure that:
   leader leaves the decision to an operator. Releases before cluster version 4 kept no record of what they applied. An
   operator therefore also decides on an entry of such a version that was in the log when the process started.
 
+A replica also discards its state if the RAM cannot hold an incoming snapshot beside it, and rebuilds it if that transfer
+ends without a result.
+
 Caveats. If applying an older release's entry kills the process, the entry is aborted like a new one, because the older
 release may have died on that entry too. The leader does not wait for a learner that is unreachable, and an operator can
 abort without waiting for every voter. A replica that was not waited for may have applied the entry. That replica
@@ -92,6 +95,9 @@ class ApplyRecovery:
         """Called with the name of a recovery step and the index of the entry."""
         self.understands: Callable[[str], bool] = lambda _peer: True
         """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
+        self.lacks_memory: Callable[[], bool] = lambda: False
+        self._makes_room = False
+        """Whether the state was discarded for an incoming snapshot."""
         self.aborts = Aborts()
         self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
         self.paused_at = 0
@@ -202,13 +208,24 @@ class ApplyRecovery:
         self._core.count("apply_failures")
         self._progress.start(0)
         self._pause(index, "it raised an exception; retrying")
-        self._is_discarded = self._core.state_invalid = True
-        self._garbage = self._machine.discard()
+        self._discard()
         self.on_failure(error)
         if error.position is not None and (index == self._suspect or not error.may_be_local):
             self._report(index, error.position)
         else:
             self._suspect = index
+
+    def _discard(self) -> None:
+        self._is_discarded = self._core.state_invalid = True
+        self._garbage = self._machine.discard()
+
+    def _make_room(self) -> None:
+        if not self._core.apply_paused:  # otherwise the state is being repaired
+            self._pause(self._core.applied + 1, "the state was discarded to make room for the leader's snapshot")
+            self.on_event(self._core.apply_paused, self.paused_at)
+        self._core.count("states_discarded_for_snapshots")
+        self._makes_room = True
+        self._discard()
 
     def _report(self, index: int, position: Position) -> None:
         """Stop retrying log entry ``index`` and report its failure, so that the cluster decides whether to skip the
@@ -270,6 +287,9 @@ class ApplyRecovery:
             self._garbage = None
         if 0 < (self.paused_at or self._conflict_at) <= core.applied:
             self._resume()  # the leader's snapshot has replaced the state
+        is_receiving = self._snapshots.receiver.is_receiving
+        if is_receiving and not (self._is_discarded or self.paused_at or core.is_leader) and self.lacks_memory():
+            self._make_room()
         if not core.apply_paused:
             return
         if self._conflict_at:
@@ -277,6 +297,9 @@ class ApplyRecovery:
         self._send_status()
         self._transfer_leadership()
         if not self.paused_at:
+            return
+        if self._makes_room and is_receiving and not core.is_leader:
+            self._rebuild = None
             return
         is_committed = self.aborts.last_record(self.paused_at) <= core.committed
         if is_committed and not self._is_undecided():
@@ -397,7 +420,7 @@ class ApplyRecovery:
     def _resume(self) -> None:
         self.on_event("apply resumed", self._core.applied + 1)
         self.paused_at = self._conflict_at = 0
-        self._failure, self._is_discarded = None, False
+        self._failure, self._is_discarded, self._makes_room = None, False, False
         self._rebuild, self._rebuild_from, self._rebuild_at = None, NOTHING_KEPT, 0.0
         if not self._repair.active:
             self._core.apply_paused, self._core.state_invalid = "", False

@@ -227,6 +227,7 @@ class RaftGroup(Component):
         self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
+        raft.replica.apply_recovery.lacks_memory = self._lacks_memory
         machine.runner.defer = partial(process.clients.spool.defer, SentReplies(machine, self.forwarder.submit).add)
         machine.monitor = process.account.monitors
         machine.on_caught_error = process.account.count_caught_error
@@ -344,6 +345,10 @@ class RaftGroup(Component):
         self.memory.resident_bytes = read_process_usage().rss_bytes
         self._process.clients.tracking_bytes_max = share = table_share(self.memory.spare_bytes)
         self.pubsub.limit_memory(share, self.raft.links.unsent_bytes)
+
+    def _lacks_memory(self) -> bool:
+        """Measure afresh, because an incoming snapshot fills the RAM between two steps."""
+        return read_process_usage().rss_bytes > self.memory.available * 7 // 8
 
     def _memory_use(self) -> Memory:
         memory = self.memory
