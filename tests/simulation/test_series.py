@@ -16,10 +16,10 @@ from raftkv.store.timeseries.series import TimeSeries
 from tests.simulation.engines import Simulator
 
 
-def loads_series_without_labels(load_keys, loader, body):
+def loads_series_without_labels(load_keys, loader, *columns):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Database, "index_labels", lambda *_: None)
-        load_keys(loader, body)
+        load_keys(loader, *columns)
 
 
 def forgets_rules_in_snapshots(pack, series):
@@ -32,7 +32,7 @@ def trims_samples_that_a_rule_needs(trim, series):
 
 
 BUGS = (
-    (_FrameLoader, "_keys", loads_series_without_labels, "sample not found"),
+    (_FrameLoader, "_restore", loads_series_without_labels, "sample not found"),
     (TimeSeries, "pack", forgets_rules_in_snapshots, "wrong samples"),
     (TimeSeries, "trim", trims_samples_that_a_rule_needs, "wrong samples"),
 )

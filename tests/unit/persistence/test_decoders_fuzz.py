@@ -167,8 +167,8 @@ def checksums(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
             module = importlib.import_module(found.name)
             if hasattr(module, "crc32c"):
                 monkeypatch.setattr(module, "crc32c", lambda data, seed=0: 1)
-        for module in (raftkv.store.dump, raftkv.store.loader):
-            monkeypatch.setattr(module, "xxh3_64_intdigest", lambda data: 1)
+        monkeypatch.setattr(raftkv.store.dump, "xxh3_64", type("One", (), {"update": len, "intdigest": lambda _: 1}))
+        monkeypatch.setattr(raftkv.store.loader, "xxh3_64_intdigest", lambda data: 1)
         monkeypatch.setattr(rdb, "_CRC64", type("Same", (), {"calc": staticmethod(lambda data, seed=0: 1)}))
     return str(request.param)
 
