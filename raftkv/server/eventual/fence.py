@@ -99,11 +99,11 @@ class WriteFence:
         if self._fenced:
             return
         self._fenced = True
-        self._log.info("this node is being removed and no longer accepts writes to eventual databases")
         try:
             write_file(str(self._path.parent), FILE, b"", OsFiles())
         except OSError as error:
             self._log.error("the write fence will not survive a restart", file=str(self._path), reason=str(error))
+        self._log.info("this node is being removed and no longer accepts writes to eventual databases")
 
     def _confirmed(self, removal_until: float, _index: int, error: RaftKVError | None) -> None:
         """Accept writes to eventual databases again if a read barrier has confirmed that this node is still a member,

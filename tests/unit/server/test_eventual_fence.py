@@ -52,6 +52,13 @@ def test_neither_time_nor_a_restart_lifts_the_fence(raft):
     assert isinstance(raft.start().refusal(), NoLeaderError)
 
 
+def test_the_fence_is_reported_only_once_it_survives_a_restart(raft):
+    after_restart = []
+    log = SimpleNamespace(info=lambda _line: after_restart.append(raft.start().refusal()))
+    WriteFence(raft.directory, raft, lambda: raft.now, log).announce_removal()
+    assert [type(refusal) for refusal in after_restart] == [NoLeaderError]
+
+
 def test_a_quorum_lifts_the_fence_when_the_removal_did_not_happen(raft):
     fence = raft.start()
     fence.announce_removal()
