@@ -108,6 +108,8 @@ TRANSACTION_SUMS: Final = since(V11)
 """Shards sum the IDs of their transactions, to notice equal losses."""
 RESTRICTED_VOTES: Final = since(V11)
 """A member that may have lost entries restricts its vote."""
+VALUE_PIECES: Final = since(V11)
+"""Snapshots store a large value in pieces."""
 REQUEST_BUDGET: Final = since(V11)
 """The leader logs the memory that one request may use."""
 HEALTH_PERMITS: Final = since(V11)

@@ -37,7 +37,7 @@ def run(steps: Sequence[Step]) -> None:
     contents: Contents = {}
     for step in steps:
         if step.fault or step.position % _RESTART_INTERVAL == 0:
-            machine.load([*machine.dump()])
+            machine.load([*(machine.dump() if step.position % 3 else machine.dump(large_bytes=0))])
         before = (
             _contents(machine.keyspace, step.timestamp_ms, slots) if step.timestamp_ms > machine.stamp_ms else contents
         )

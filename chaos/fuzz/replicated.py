@@ -30,6 +30,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
 from raftkv.machine.stepper import ABORTED, QUARANTINED
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
+from raftkv.store.pieces import LARGE_BYTES
 from raftkv.versions import V4, V8
 
 _ABORT_REPLIES: Final = re.compile(
@@ -39,6 +40,8 @@ _ABORT_REPLIES: Final = re.compile(
 _NODE_LOCAL: Final = re.compile(rb"USAGE|IDLETIME|FREQ|\bTIME\b", re.IGNORECASE)
 """Finds the reads whose replies may differ between any two nodes, also inside a script."""
 _FULL_DIGEST_INTERVAL: Final = 16
+_LARGE_BYTES: Final = (LARGE_BYTES, 0, 500)
+"""The sizes above which a snapshot stores a value in pieces."""
 
 
 class _Pipeline(NamedTuple):
@@ -221,7 +224,7 @@ class Replicas:
         check_same_full_state("the follower's full digest differs", source, self.follower)
         check_same_full_state("a tiered replica's full digest differs", source, self.tiered)
         check_redis_formats(source.keyspace)
-        snapshot, state = [*source.dump()], state_of(source)
+        snapshot, state = [*source.dump(_LARGE_BYTES[source.index % len(_LARGE_BYTES)])], state_of(source)
         if in_place:
             _reload(self.follower, snapshot)
             _reload(self.tiered, snapshot)

@@ -9,11 +9,11 @@ A command first computes all of its :class:`Edit` objects, which may fail, and t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
-from raftkv.documents import text
+from raftkv.documents import pieces, text
 from raftkv.errors import CommandError
 from raftkv.fast import adopt_json, release_json
 from raftkv.fast.containers.json_trees import block, shallow_size
@@ -137,6 +137,12 @@ class _Tree(Journaled):
             edit.put(adopt(edit.value))
             self._release(old)
         self._bytes += shallow_size(edit.container) - before
+
+    def extend(self, container: Any, items: Any) -> None:
+        """Add a list's items to an array, or a dict's members to an object. This is not logged."""
+        before = shallow_size(container)
+        (container.update if type(container) is dict else container.extend)(self._adopt(items))
+        self._bytes += shallow_size(container) - before - shallow_size(items)
 
     def _adopt(self, value: Any) -> Any:
         """Return a deep copy of ``value`` and add its size to the total."""
@@ -287,3 +293,20 @@ class Document:
         except CommandError as error:
             raise ValueError(error.message) from error
         return cls(written.strip() if form == _TEXT else _Tree(root))
+
+    def split(self) -> Iterator[bytes]:
+        """Yield :meth:`pack` in pieces (:mod:`raftkv.documents.pieces`), or whole if the document cannot be large."""
+        if isinstance(self._form, bytes) or type(root := self._form.box[0]) not in {dict, list, str}:
+            yield self.pack()
+        else:
+            yield _TREE
+            yield from pieces.split(root)
+
+    @classmethod
+    def join(cls) -> Generator[None, bytes, Document]:
+        """Build a document from the output of :meth:`split`."""
+        if (first := (yield)) != _TREE:
+            return cls.unpack(first)
+        tree = _Tree((yield from pieces.begin((yield))))
+        yield from pieces.fill(tree.box[0], tree.extend)
+        return cls(tree)

@@ -8,6 +8,7 @@ be discarded and rebuilt (:mod:`raftkv.consensus.repair.apply_recovery`).
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -104,7 +105,8 @@ from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.extensions import extensions_of, sharding_veto
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, REQUEST_BUDGET, TIERING, TIMED_WAKEUPS, V1
+from raftkv.store.pieces import LARGE_BYTES
+from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, REQUEST_BUDGET, TIERING, TIMED_WAKEUPS, V1, VALUE_PIECES
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
@@ -805,11 +807,11 @@ class StateMachine:
             listener.replaced()
 
     # ------------------------------------------------------------ snapshots
-    def dump(self) -> Iterator[bytes]:
-        """Yield a snapshot of the whole state, in chunks."""
+    def dump(self, large_bytes: int = LARGE_BYTES) -> Iterator[bytes]:
+        """Yield a snapshot of the whole state, in chunks. Values above ``large_bytes`` are stored in pieces."""
         yield encode_header(self._state())
         self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
-        yield from dump(self.keyspace)
+        yield from dump(self.keyspace, large_bytes if self.cluster_version in VALUE_PIECES else math.inf)
 
     def _state(self) -> SnapshotHeader:
         alarms = [(alarm.node, alarm.kind, alarm.reason, alarm.since_ms) for alarm in self.alarms.active]

@@ -24,7 +24,7 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftkv.errors import ColdReadError
 from raftkv.fast import ColdTotals, ColdValue
-from raftkv.store.parts import hash_parts
+from raftkv.store.pieces import hash_generated
 from raftkv.store.value_types.registry import BY_CLASS, BY_NUMBER, value_type_of
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ def value_digest(value: Any) -> int:
         return xxh3_64_intdigest(value)
     if type(value) is ColdValue:
         return value.digest
-    return int.from_bytes(hash_parts(value_type_of(value).digest_parts(value))[:8], "little")
+    return int.from_bytes(hash_generated(value_type_of(value).digest_parts, value)[:8], "little")
 
 
 def matches(stub: ColdValue, value: Any) -> bool:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
-from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
+from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
+from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined, pack_generated
 from raftkv.util.undo import Journaled
+
+_Rows = TypeVar("_Rows")
 
 _PENDING: Final = Struct(">QQI")
 """The fields that follow the ID in a packed pending entry: delivery time, delivery count and consumer number."""
@@ -81,6 +84,18 @@ class Consumer:
     def last_active_ms(self) -> int:
         """The last-active time, or the last-seen time if none was recorded."""
         return self.seen_ms if self.active_ms is None else self.active_ms
+
+    def packed_numbers(self) -> bytes:
+        active = b"" if self.active_ms is None else _ACTIVE.pack(self.active_ms)
+        return _CONSUMER.pack(self.number, self.seen_ms) + active
+
+    @classmethod
+    def unpack(cls, name: bytes, numbers: bytes, pending: bytes) -> Consumer:
+        number, seen_ms = _CONSUMER.unpack_from(numbers)
+        consumer = cls(name, number, seen_ms, pending)
+        if len(numbers) > _CONSUMER.size:
+            (consumer.active_ms,) = _ACTIVE.unpack(numbers[_CONSUMER.size :])
+        return consumer
 
 
 class Group(Journaled, unsaved=["_claim_index"]):
@@ -329,32 +344,64 @@ class Group(Journaled, unsaved=["_claim_index"]):
 
     def pack(self) -> bytes:
         """Serialize the group for a snapshot."""
-        parts = [_GROUP.pack(self.last_id, self.read % _U64), self._pending.packed()]
+        return pack_parts(self._parts(IdRows.packed))
+
+    def digest_part(self) -> Part:
+        """Like :meth:`pack`, without a copy of a large group."""
+        if self.memory() <= LARGE_BYTES:
+            return self.pack()
+        return joined(lambda: pack_generated(lambda: self._parts(lambda rows: joined(rows.split))))
+
+    def _parts(self, pack: Callable[[IdRows], _Rows]) -> Iterator[bytes | _Rows]:
+        yield from (_GROUP.pack(self.last_id, self.read % _U64), pack(self._pending))
         for consumer in self.consumers.values():
-            active = b"" if consumer.active_ms is None else _ACTIVE.pack(consumer.active_ms)
-            numbers = _CONSUMER.pack(consumer.number, consumer.seen_ms) + active
-            parts += (consumer.name, numbers, consumer.pending.packed())
+            yield from (consumer.name, consumer.packed_numbers(), pack(consumer.pending))
         if self._release_order:
-            parts.append(_RELEASES.pack(self._release_order, self.released))
-        return pack_parts(parts)
+            yield _RELEASES.pack(self._release_order, self.released)
+
+    def split(self) -> Iterator[bytes]:
+        """Yield the group in pieces: its counters and its rows, the same for each consumer, and an empty piece."""
+        yield pack_parts(
+            [_GROUP.pack(self.last_id, self.read % _U64), _RELEASES.pack(self._release_order, self.released)]
+        )
+        yield from self._pending.split()
+        for consumer in self.consumers.values():
+            yield pack_parts([consumer.name, consumer.packed_numbers()])
+            yield from consumer.pending.split()
+        yield b""
 
     @classmethod
     def unpack(cls, raw: bytes) -> Group:
         """Deserialize the output of :meth:`pack`. Raises InvariantError or struct.error if the data is corrupt."""
         (head, pending, *rest), _ = unpack_parts(raw)
-        last_id, read = _GROUP.unpack(head)
-        group = cls(last_id, UNKNOWN if read == UNKNOWN % _U64 else read, pending)
-        released = 0
-        if len(rest) % 3 == 1:
-            group._release_order, released = _RELEASES.unpack(rest.pop())
+        group = cls._from_head(head, pending)
+        releases = rest.pop() if len(rest) % 3 == 1 else bytes(_RELEASES.size)
         for name, numbers, ids in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
-            number, seen_ms = _CONSUMER.unpack_from(numbers)
-            consumer = group._add(Consumer(name, number, seen_ms, ids))
-            if len(numbers) > _CONSUMER.size:
-                (consumer.active_ms,) = _ACTIVE.unpack(numbers[_CONSUMER.size :])
-        if group.released != released:
-            raise corrupt_snapshot("a consumer group has pending entries that belong to no consumer")
+            group._add(Consumer.unpack(name, numbers, ids))
+        group._load_releases(releases)
         return group
+
+    @classmethod
+    def join(cls) -> Joining[Group]:
+        """Build a group from the output of :meth:`split`."""
+        head, releases = each_part((yield))
+        group = cls._from_head(head, b"")
+        yield from group._pending.join()
+        while piece := (yield):
+            name, numbers = each_part(piece)
+            yield from group._add(Consumer.unpack(name, numbers, b"")).pending.join()
+        group._load_releases(releases)
+        return group
+
+    @classmethod
+    def _from_head(cls, head: bytes, pending: bytes) -> Group:
+        last_id, read = _GROUP.unpack(head)
+        return cls(last_id, UNKNOWN if read == UNKNOWN % _U64 else read, pending)
+
+    def _load_releases(self, packed: bytes) -> None:
+        self._release_order, released = _RELEASES.unpack(packed)
+        if self.released != released:
+            raise corrupt_snapshot("a consumer group has pending entries that belong to no consumer")
 
 
 def _claim_key(entry_id: bytes, time_field: int) -> bytes:

@@ -10,7 +10,8 @@ Replicas may describe the same copy differently, since a value on disk is never 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, starmap, zip_longest
+from operator import eq
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -73,6 +74,8 @@ def _is_equal(value: Any, other: Any) -> bool:
     if type(value) is not type(other) or is_cold(value) or len(value) != len(other):
         return False
     value_type = value_type_of(value)
+    if value_type.is_large(value):
+        return all(starmap(eq, zip_longest(value_type.split(value), value_type.split(other))))
     return value_type.pack(value) == value_type.pack(other)
 
 

@@ -20,7 +20,6 @@ A value that cannot be digested (:class:`raftkv.errors.BadValue`) contributes on
 from __future__ import annotations
 
 import struct
-import sys
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeAlias
@@ -33,7 +32,8 @@ from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.store.cold import read_through, value_digest
 from raftkv.store.extensions import copied_databases, extensions_of
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
-from raftkv.store.parts import hash_parts
+from raftkv.store.parts import hash_parts, little_endian
+from raftkv.store.pieces import hash_generated
 from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import LONG_STRING_NUMBER, value_type_of
@@ -52,7 +52,7 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (LONG_STRING_NUMBER, xxh3_128_digest(value))
     kind = value_type_of(value)
-    return kind.number, hash_parts(kind.digest_parts(value))
+    return kind.number, hash_generated(kind.digest_parts, value)
 
 
 # ------------------------------------------------------------------ one slot
@@ -83,7 +83,7 @@ def _tolerant_digest(
     except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
         if len(bucket) > 1:
             each = (_tolerant_digest({key: bucket[key]}, deadlines, failed, form) for key in sorted(bucket))
-            return xxh3_64_intdigest(_little_endian(array("Q", each)))
+            return xxh3_64_intdigest(little_endian(array("Q", each)))
         (key,) = bucket
         if failed is not None and len(failed) < BAD_VALUES_MAX:
             failed[key] = error
@@ -186,7 +186,7 @@ class StateDigest:
                 dirty = [slot for slot in dirty if slot in differing]
             for slot in dirty:
                 cached[slot] = _table_digest(database.bucket(slot))
-        parts = [struct.pack("<B", index) + _little_endian(slots[index]) for index in sorted(slots)]
+        parts = [struct.pack("<B", index) + little_endian(slots[index]) for index in sorted(slots)]
         return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(self._keyspace)]))
 
     def window(self, start: int, count: int) -> bytes:
@@ -200,7 +200,7 @@ class StateDigest:
             if database.size:
                 digests = array("Q", [_table_digest(database.bucket(slot)) for slot in slots])
                 if any(digests):
-                    parts += [struct.pack("<B", index), _little_endian(digests)]
+                    parts += [struct.pack("<B", index), little_endian(digests)]
         return xxh3_128_digest(b"".join([*parts, _non_key_digest(self._keyspace)]))
 
 
@@ -231,16 +231,9 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
                 table = database.bucket(slot)
                 digests[slot] = _tolerant_digest(table.detach(), table.deadlines(), failed, form) if table else 0
             by_database[index] = digests
-            parts += [struct.pack("<Bqq", index, database.size, database.expires_count), _little_endian(digests)]
+            parts += [struct.pack("<Bqq", index, database.size, database.expires_count), little_endian(digests)]
             bad += [BadValue.of(index, key, error) for key, error in failed.items()][: BAD_VALUES_MAX - len(bad)]
     return hash_parts(parts)
-
-
-def _little_endian(numbers: array[int]) -> bytes:
-    if sys.byteorder == "big":
-        numbers = array("Q", numbers)
-        numbers.byteswap()
-    return numbers.tobytes()
 
 
 def digest_of(keyspace: Keyspace) -> str:
@@ -251,5 +244,5 @@ def digest_of(keyspace: Keyspace) -> str:
             digests = array("Q", bytes(8 * SLOTS))
             for slot in database.used_slots():
                 digests[slot] = slot_digest(database, slot)
-            parts += [struct.pack("<B", index), _little_endian(digests)]
+            parts += [struct.pack("<B", index), little_endian(digests)]
     return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(keyspace)]))

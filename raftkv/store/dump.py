@@ -7,14 +7,13 @@ the event loop.
 from __future__ import annotations
 
 import struct
-import sys
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain, islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-from xxhash import xxh3_64
+from xxhash import xxh3_64_intdigest
 
 from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, ColdReadError
 from raftkv.fast import ColdValue, holds_cold_values
@@ -33,13 +32,15 @@ from raftkv.store.dump_format import (
     FRAME,
     HEADER,
     KEYS,
+    LARGE,
     MAGIC,
     TYPES_VERSION,
     VALUES,
 )
 from raftkv.store.extensions import copied_databases, extensions_of
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
-from raftkv.store.parts import pack_parts
+from raftkv.store.parts import little_endian, pack_parts
+from raftkv.store.pieces import LARGE_BYTES
 from raftkv.store.value_types.registry import value_type_of
 
 CHUNK_BYTES: Final = 256 * 1024
@@ -48,17 +49,16 @@ _BLOCK_KEYS_MAX: Final = 2 * 1024
 """The maximum number of keys per frame, so that a frame of small values also loads within a few milliseconds."""
 _BLOCK_LAYOUTS_MAX: Final = 256
 """The slots per ``D`` frame. With a million keys, assembling them takes about 20 ms."""
-_JOINED_BYTES_MAX: Final = 8 * CHUNK_BYTES
-_Body: TypeAlias = bytes | list[bytes]
-"""The body of a frame. A large one stays in pieces."""
 
 
-def dump(keyspace: Keyspace) -> Iterator[bytes]:
+def dump(keyspace: Keyspace, large_bytes: float = LARGE_BYTES) -> Iterator[bytes]:
     """Yield the serialized keyspace in chunks of about CHUNK_BYTES. Raises BadValuesError naming any unserializable
     keys.
+
+    A value that takes more than ``large_bytes`` of memory is stored in pieces.
     """
     try:
-        yield from _chunks(keyspace)
+        yield from _chunks(keyspace, large_bytes)
     except (MemoryError, ColdReadError):
         raise
     except Exception as error:
@@ -75,27 +75,25 @@ def _bad_values(keyspace: Keyspace) -> Iterator[BadValue]:
             try:
                 len(value)
                 if type(value) is not ColdValue:
-                    len(value_type_of(value).pack(value))
+                    kind = value_type_of(value)
+                    sum(map(len, kind.split(value) if kind.is_large(value) else [kind.pack(value)]))
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
                 yield BadValue.of(index, key, error)
 
 
-def _chunks(keyspace: Keyspace) -> Iterator[bytes]:
+def _chunks(keyspace: Keyspace, large_bytes: float) -> Iterator[bytes]:
     pending: list[bytes] = []
     size = 0
-    for body in _bodies(keyspace):
-        pieces, checksum = body if isinstance(body, list) else [body], xxh3_64()
-        for piece in pieces:
-            checksum.update(piece)
-        pending.append(FRAME.pack(length := sum(map(len, pieces)), checksum.intdigest()))
-        size += FRAME.size + length
+    for body in _bodies(keyspace, large_bytes):
+        pending.append(FRAME.pack(len(body), xxh3_64_intdigest(body)))
+        size += FRAME.size + len(body)
         if size > 2 * CHUNK_BYTES:  # joining a large body to the rest would copy it once more
             yield b"".join(pending)
-            yield from (piece[at : at + CHUNK_BYTES] for piece in pieces for at in range(0, len(piece), CHUNK_BYTES))
+            yield from (body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES))
         else:
-            pending += pieces
+            pending.append(body)
             if size < CHUNK_BYTES:
                 continue
             yield b"".join(pending)
@@ -103,7 +101,7 @@ def _chunks(keyspace: Keyspace) -> Iterator[bytes]:
     yield b"".join(pending)
 
 
-def _bodies(keyspace: Keyspace) -> Iterator[_Body]:
+def _bodies(keyspace: Keyspace, large_bytes: float) -> Iterator[bytes]:
     version = keyspace.snapshot_version
     if keyspace.extensions or any(map(_has_cold_values, keyspace.databases)):
         needed = EXTENSIONS_VERSION if keyspace.extensions else COLD_VERSION
@@ -115,10 +113,10 @@ def _bodies(keyspace: Keyspace) -> Iterator[_Body]:
     copies = copied_databases(keyspace)
     for index, database in enumerate(keyspace.databases):
         if index not in copies:
-            yield from _database_bodies(index, database)
+            yield from _database_bodies(index, database, large_bytes)
     for index, source in copies.items():
         yield COPY.pack(b"C", index, source)
-        yield from _delta_bodies(index, keyspace.databases[index], keyspace.databases[source])
+        yield from _delta_bodies(index, keyspace.databases[index], keyspace.databases[source], large_bytes)
     for extension in extensions_of(keyspace):
         for record in extension.records():
             yield b"P%c%b%b" % (len(extension.name), extension.name, record)
@@ -129,15 +127,15 @@ def _bodies(keyspace: Keyspace) -> Iterator[_Body]:
     )
 
 
-def _database_bodies(index: int, database: Database) -> Iterator[_Body]:
+def _database_bodies(index: int, database: Database, large_bytes: float) -> Iterator[bytes]:
     yield from _index_bodies(index, database)  # before the keys, so that loading the keys fills the indexes
     if database.size:
         buckets = ((slot, database.bucket(slot).detach()) for slot in database.used_slots())
-        yield from _key_bodies(index, buckets)
+        yield from _key_bodies(index, buckets, large_bytes)
         yield from _expiry_bodies(index, database)
 
 
-def _delta_bodies(index: int, copy: Database, source: Database) -> Iterator[_Body]:
+def _delta_bodies(index: int, copy: Database, source: Database, large_bytes: float) -> Iterator[bytes]:
     layouts: list[Layout] = []
 
     def own_keys() -> Iterator[tuple[int, dict[bytes, Any]]]:
@@ -145,7 +143,7 @@ def _delta_bodies(index: int, copy: Database, source: Database) -> Iterator[_Bod
             layouts.append(layout)
             yield layout.slot, own
 
-    yield from _key_bodies(index, own_keys())
+    yield from _key_bodies(index, own_keys(), large_bytes)
     for start in range(0, len(layouts), _BLOCK_LAYOUTS_MAX):
         yield b"D" + encode_msgpack(layouts[start : start + _BLOCK_LAYOUTS_MAX])
     yield from _index_bodies(index, copy)
@@ -163,8 +161,9 @@ def _has_cold_values(database: Database) -> bool:
 class _KeysFrame:
     """Accumulates the columns of one ``K`` frame."""
 
-    def __init__(self, index: int, cold: list[tuple[bytes, ColdValue]]) -> None:
+    def __init__(self, index: int, cold: list[tuple[bytes, ColdValue]], large_bytes: float) -> None:
         """The keys and stubs of cold values are appended to ``cold``."""
+        self._large_bytes = large_bytes
         self._index = index
         self._cold = cold
         self._slots, self._counts = array("H"), array("I")
@@ -175,13 +174,14 @@ class _KeysFrame:
         self._all_strings = True
         self._size = 0
 
-    def add(self, slot: int, keys: list[bytes], values: list[Any]) -> None:
-        """Append keys and values that belong to one slot."""
-        if set(map(type, values)) == {bytes}:
+    def add(self, slot: int, keys: list[bytes], values: list[Any]) -> int:
+        """Append keys and values of one slot until the frame is full or a value must be split. Return how many."""
+        if set(map(type, values)) == {bytes} and (len(values) > 1 or len(values[0]) <= self._large_bytes):
             self._kinds += bytes(len(values))
+        elif values := self._pack(keys, values):
+            keys, self._all_strings = keys[: len(values)], False
         else:
-            values = list(map(self._pack, keys, values))
-            self._all_strings = False
+            return 0
         value_lengths = list(map(len, values))
         self._slots.append(slot)
         self._counts.append(len(keys))
@@ -190,15 +190,23 @@ class _KeysFrame:
         self._keys += keys
         self._values += values
         self._size += sum(value_lengths)
+        return len(keys)
 
-    def _pack(self, key: bytes, value: Any) -> bytes:
-        if type(value) is ColdValue:
-            self._kinds.append(COLD_TYPE)
-            self._cold.append((key, value))
-            return b""
-        kind = value_type_of(value)
-        self._kinds.append(kind.number)
-        return kind.pack(value)
+    def _pack(self, keys: list[bytes], values: list[Any]) -> list[bytes]:
+        packed, room = [], CHUNK_BYTES
+        for key, value in zip(keys, values, strict=True):
+            if type(value) is ColdValue:
+                self._kinds.append(COLD_TYPE)
+                self._cold.append((key, value))
+                packed.append(b"")
+                continue
+            kind = value_type_of(value)
+            if room <= 0 or kind.is_large(value, self._large_bytes):
+                break
+            self._kinds.append(kind.number)
+            packed.append(raw := kind.pack(value))
+            room -= len(raw)
+        return packed
 
     @property
     def empty(self) -> bool:
@@ -210,43 +218,40 @@ class _KeysFrame:
         """Whether the frame should be written now."""
         return self._size >= CHUNK_BYTES or len(self._keys) >= _BLOCK_KEYS_MAX
 
-    def body(self) -> _Body:
+    def body(self) -> bytes:
         """Serialize the body of the frame."""
-        head = b"".join(
+        return b"".join(
             (
                 KEYS.pack(b"K", self._index, len(self._slots), len(self._keys), not self._all_strings),
-                _little_endian(self._slots),
-                _little_endian(self._counts),
+                little_endian(self._slots),
+                little_endian(self._counts),
                 b"" if self._all_strings else self._kinds,
-                _little_endian(self._key_lengths),
-                _little_endian(self._value_lengths),
+                little_endian(self._key_lengths),
+                little_endian(self._value_lengths),
                 *self._keys,
+                *self._values,
             )
         )
-        return [head, *self._values] if self._size > _JOINED_BYTES_MAX else b"".join((head, *self._values))
 
 
-def _little_endian(column: array[int]) -> bytes:
-    if sys.byteorder == "big":
-        column = array(column.typecode, column)
-        column.byteswap()
-    return column.tobytes()
-
-
-def _key_bodies(index: int, buckets: Iterable[tuple[int, dict[bytes, Any]]]) -> Iterator[_Body]:
+def _key_bodies(index: int, buckets: Iterable[tuple[int, dict[bytes, Any]]], large_bytes: float) -> Iterator[bytes]:
     cold: list[tuple[bytes, ColdValue]] = []
-    block = _KeysFrame(index, cold)
+    block = _KeysFrame(index, cold, large_bytes)
     for slot, bucket in buckets:
         keys, values = list(bucket), list(bucket.values())
         start = 0
         while start < len(keys):
             # A large slot (hash tags, big values) is split across frames of about one chunk each.
             stop = _rows_end(values, start)
-            block.add(slot, keys[start:stop], values[start:stop])
-            start = stop
-            if block.full:
+            start += (taken := block.add(slot, keys[start:stop], values[start:stop]))
+            if block.full or not (taken or block.empty):
                 yield block.body()
-                block = _KeysFrame(index, cold)
+                block = _KeysFrame(index, cold, large_bytes)
+            if not taken:
+                kind = value_type_of(values[start])
+                yield LARGE.pack(b"L", index, kind.number) + keys[start]
+                yield from map(b"M".__add__, kind.split(values[start]))
+                start += 1
     if not block.empty:
         yield block.body()
     yield from _cold_bodies(index, cold)

@@ -12,6 +12,8 @@ first byte of a body gives the frame type:
                 list of one string, the ``SearchDefinition`` as a MessagePack map (version 7)
 ``K``  keys     database (u8), then a table stored by column: slots, key counts per slot, value types, key lengths,
                 value lengths, keys, values
+``L``  large    database (u8), value type (u8), key; the frames of its value follow (cluster version 11)
+``M``  piece    one piece of that value, as :meth:`raftkv.store.value_types.base.ValueType.split` makes it
 ``V``  values   database (u8), count (u32), then a table of cold values stored by column: value types (u8), ``len`` of
                 the values (u32), digests (u64), key lengths (u32), packed lengths (u32), keys, packed values
 ``X``  expiry   database (u8), count (u32), key lengths (u32 each), times in ms (i64 each), keys
@@ -27,6 +29,8 @@ must reply like one that did not. Chunk boundaries have no meaning, and the load
 
 The version is the lowest one that can hold every value type the keyspace has ever used (2 for streams, 3 for JSON), so
 that older releases can read the dumps of clusters that use no newer type.
+
+A large value takes its place in the order of keys between two ``K`` frames, so that neither side holds it twice.
 
 A dump with cold values (:mod:`raftkv.store.cold`) has at least version 4. A cold value keeps its key's place in a ``K``
 frame, with type 5 and no content. The values follow in the order of their records, which is their order on disk. In
@@ -61,6 +65,7 @@ FULL_SEARCH_VERSION: Final = 7
 COLD_TYPE: Final = LONG_STRING_NUMBER
 TYPES_VERSION: Final = struct.Struct("<H")
 VALUES: Final = struct.Struct("<cBI")
+LARGE: Final = struct.Struct("<cBB")
 MAGIC: Final = b"raftkv"
 FRAME: Final = struct.Struct("<QQ")
 HEADER: Final = struct.Struct("<c6sHq")

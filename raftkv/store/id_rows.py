@@ -12,6 +12,8 @@ from struct import Struct
 from typing import Final
 
 from raftkv.fast import count_rows_below
+from raftkv.store.parts import corrupt_snapshot
+from raftkv.store.pieces import Joining
 
 ID_BYTES: Final = 16
 FIRST: Final = bytes(ID_BYTES)
@@ -55,6 +57,20 @@ class IdRows:
     def packed(self) -> bytes:
         """Return all rows concatenated."""
         return b"".join(self._chunks)
+
+    def split(self) -> Iterator[bytes]:
+        """Yield :meth:`packed` in pieces, and then an empty one."""
+        yield from map(bytes, filter(None, self._chunks))
+        yield b""
+
+    def join(self) -> Joining[None]:
+        """Fill an empty table from the output of :meth:`split`."""
+        chunks = []
+        while piece := (yield):
+            if len(piece) % self.width:
+                raise corrupt_snapshot("a consumer group has an incomplete pending entry")
+            chunks.append(bytearray(piece))
+        self._chunks, self._count = chunks or self._chunks, sum(map(len, chunks)) // self.width
 
     def copy(self) -> IdRows:
         return IdRows(self.width, self.packed(), self._id_bytes)

@@ -7,9 +7,8 @@ import gc
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -31,6 +30,7 @@ from raftkv.store.dump_format import (
     FULL_SEARCH_VERSION,
     HEADER,
     KEYS,
+    LARGE,
     MAGIC,
     TYPES_VERSION,
     VALUES,
@@ -40,15 +40,15 @@ from raftkv.store.index_builds import add_index, all_indexes, finish_builds, is_
 from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.parts import corrupt_snapshot, split_by_lengths, unpack_parts
+from raftkv.store.pieces import Joining
 from raftkv.store.slots import key_slot
 from raftkv.store.timeseries.series import packed_labels
 from raftkv.store.value_types.registry import BY_NUMBER, newest_snapshot_version
 from raftkv.store.value_types.timeseries import TIME_SERIES
-from raftkv.util.callbacks import ignore
 
 _AWAITED: Final = object()
 """Holds the place of a cold value in its slot's table until the loader reaches that value."""
-_KINDS: Final = b"HNISKVXCDPE"
+_KINDS: Final = b"HNISKLVXCDPE"
 _FRAME_BODY_MAX: Final = 1 << 40
 """The largest valid frame length. A larger length indicates corruption."""
 _decode_layouts: Final = msgspec.msgpack.Decoder(list[Layout]).decode
@@ -135,9 +135,7 @@ class IncrementalLoader:
                     if body is None:
                         return True
                     loader.load_frame(body)
-                    body = body[:1]  # or a large value would be in memory three times
-                    loader.unpack_values()
-                    if is_serving and body == b"D":
+                    if is_serving and body[:1] == b"D":
                         break
             except (struct.error, ValueError, IndexError, KeyError, CommandError, msgspec.DecodeError) as error:
                 raise corrupt_snapshot(f"a frame does not parse ({error})") from error
@@ -168,6 +166,17 @@ def _take_frame(buffer: bytearray) -> bytes | None:
     return body
 
 
+class _Large(NamedTuple):
+    """A value whose pieces are being loaded."""
+
+    database: int
+    kind: int
+    key: bytes
+    start: int
+    """The loader's ``data_bytes`` before the first piece."""
+    joining: Joining[Any]
+
+
 class _FrameLoader:
     """Builds a keyspace from frame bodies and rejects frames that are out of order."""
 
@@ -187,24 +196,23 @@ class _FrameLoader:
         self._copies: dict[int, int] = {}
         self._allowed = b"H"
         """The kinds of frame that may come next."""
-        self._unpack: Callable[[], None] = ignore
-
-    def unpack_values(self) -> None:
-        """Finish the last frame, once the caller has freed its body."""
-        unpack, self._unpack = self._unpack, ignore
-        unpack()
+        self._large: _Large | None = None
 
     def load_frame(self, body: bytes) -> None:
         """Load the body of one frame."""
         kind = body[:1]
-        if kind in _KINDS and kind not in self._allowed:
+        if self._large is not None or kind == b"M":
+            self._piece(body)
+        elif kind in _KINDS and kind not in self._allowed:
             raise corrupt_snapshot("frames are out of order")
-        if kind == b"H":
+        elif kind == b"H":
             self._header(body)
         elif kind == b"N":
             self._count(body)
         elif kind == b"K":
             self._keys(body)
+        elif kind == b"L":
+            self._begin_large(body)
         elif kind == b"V":
             self._values(body)
         elif kind in {b"I", b"S"}:
@@ -247,7 +255,7 @@ class _FrameLoader:
             version = types_version
         self.keyspace.now_ms = now_ms
         self.keyspace.snapshot_version = version
-        self._allowed = b"NISKVXCPE"
+        self._allowed = b"NISKLVXCPE"
 
     def _count(self, body: bytes) -> None:
         _, count = COUNT.unpack(body)
@@ -280,23 +288,40 @@ class _FrameLoader:
         key_lengths = struct.unpack_from(f"<{count}I", body, at)
         value_lengths = struct.unpack_from(f"<{count}Q", body, at + 4 * count)
         keys, at = split_by_lengths(body, key_lengths, at + 12 * count)
+        values: list[Any]
         values, at = split_by_lengths(body, value_lengths, at)
         if at != len(body) or sum(table[slots:]) != count:
             raise corrupt_snapshot("a table of keys has a wrong size")
         self.data_bytes += len(body)
-        if self._placement is not None:
-            self._resident_bytes += len(body) + count * (KEY_BYTES + ACCOUNTING_BYTES)
-        self._unpack = partial(self._restore, index, table, kinds, keys, values, value_lengths)
+        self._resident_bytes += len(body) + count * (KEY_BYTES + ACCOUNTING_BYTES)
+        if kinds:
+            pairs = zip(kinds, values, strict=True)
+            values = [_AWAITED if kind == COLD_TYPE else BY_NUMBER[kind].unpack(raw) for kind, raw in pairs]
+            self._awaited += kinds.count(COLD_TYPE)
+        self._restore(index, table, kinds, keys, values, value_lengths)
+
+    def _begin_large(self, body: bytes) -> None:
+        _, index, kind = LARGE.unpack_from(body)
+        self._large = _Large(index, kind, body[LARGE.size :], self.data_bytes, BY_NUMBER[kind].join())
+        next(self._large.joining)
+
+    def _piece(self, body: bytes) -> None:
+        if (large := self._large) is None or body[:1] != b"M":
+            raise corrupt_snapshot("frames are out of order")
+        self.data_bytes += len(body)
+        try:
+            large.joining.send(body[1:])
+        except StopIteration as done:
+            self._large, size = None, self.data_bytes - large.start
+            self._resident_bytes += size
+            table = key_slot(large.key), 1
+            self._restore(large.database, table, bytes([large.kind]), [large.key], [done.value], [size])
 
     def _restore(
         self, index: int, table: Sequence[int], kinds: bytes, keys: list[bytes], values: list[Any], sizes: Sequence[int]
     ) -> None:
         """``table`` has the slots, and then the number of keys in each."""
         slots = len(table) // 2
-        if kinds:
-            pairs = zip(kinds, values, strict=True)
-            values[:] = [_AWAITED if kind == COLD_TYPE else BY_NUMBER[kind].unpack(raw) for kind, raw in pairs]
-            self._awaited += kinds.count(COLD_TYPE)
         database = self._targets[index]
         ends = accumulate(table[slots:], initial=0)
         for slot, (start, stop) in zip(table[:slots], pairwise(ends), strict=True):
@@ -415,7 +440,7 @@ class _FrameLoader:
         databases[index].share(databases[source])
         self._copies[index] = source
         self._targets = {index: Database(self.keyspace)}
-        self._allowed = b"KVDISCPE"
+        self._allowed = b"KLVDISCPE"
 
     def _delta(self, body: bytes) -> None:
         self._end_keys()

@@ -6,12 +6,14 @@ A short element takes many times its size as an object, so a large collection is
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
 from io import BytesIO
 from itertools import accumulate, chain, islice, pairwise
 from typing import Any, Final
 
-from xxhash import xxh3_128, xxh3_128_digest
+from xxhash import xxh3_128_digest
 
 from raftkv.errors import InvariantError
 
@@ -41,18 +43,16 @@ def pack_parts(parts: Iterable[bytes | bytearray], suffix: bytes = b"") -> bytes
     return packed.getvalue()
 
 
-def hash_parts(parts: Iterable[bytes]) -> bytes:
+def hash_parts(parts: Sequence[bytes]) -> bytes:
     """Hash a list of byte strings. The lengths are hashed too, so that different lists never yield the same input."""
-    if len(chunk := [*islice(rest := iter(parts), CHUNK_PARTS)]) < CHUNK_PARTS:
-        return xxh3_128_digest(struct.pack(f"<{len(chunk)}Q", *map(len, chunk)) + b"".join(chunk))
-    hashed, contents = xxh3_128(), []
-    while chunk:
-        hashed.update(struct.pack(f"<{len(chunk)}Q", *map(len, chunk)))
-        contents += _compacted(chunk)
-        chunk = [*islice(rest, CHUNK_PARTS)]
-    for content in contents:
-        hashed.update(content)
-    return hashed.digest()
+    return xxh3_128_digest(struct.pack(f"<{len(parts)}Q", *map(len, parts)) + b"".join(parts))
+
+
+def little_endian(numbers: array[Any]) -> bytes:
+    if sys.byteorder == "big":
+        numbers = numbers[:]
+        numbers.byteswap()
+    return numbers.tobytes()
 
 
 def compacted(parts: Iterable[bytes]) -> list[bytes]:

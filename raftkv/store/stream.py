@@ -21,10 +21,10 @@ are therefore part of the value: two streams with the same entries may differ in
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -36,7 +36,8 @@ from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.id_rows import row_prefixes
-from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
+from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts
+from raftkv.store.pieces import Joining, Part
 from raftkv.util.undo import UndoLog, merges
 
 Id: TypeAlias = bytes
@@ -177,10 +178,8 @@ class Block(NamedTuple):
             map(listpack.element_bytes, pairs if own else pairs[1::2])
         )
 
-    def validate(self) -> int:
-        """Validate the block's sizes and return its number of entries. Raises InvariantError if the block is
-        corrupt.
-        """
+    def validate(self) -> None:
+        """Raise InvariantError if the block's sizes do not match."""
         live = self.live
         if (
             len(self.rows) != _HEAD.size + live * _ROW.size
@@ -188,7 +187,6 @@ class Block(NamedTuple):
             or len(self.first) != 16
         ):
             raise corrupt_snapshot("a block of a stream has a wrong size")
-        return live
 
     # ------------------------------------------------------------ look-up
     def count_below(self, entry_id: Id) -> int:
@@ -402,21 +400,23 @@ class Stream:
         """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
         block's.
         """
-        return pack_parts(self._parts())
+        groups = ((name, group.pack()) for name, group in self.groups.items())
+        return pack_parts(chain.from_iterable(chain(self._rows(), groups)))
 
-    def _parts(self) -> Iterator[bytes | bytearray]:
-        yield from (bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks)))
+    def split(self) -> Iterator[bytes]:
+        """Yield the stream in pieces: its counters, each block, each group's name and pieces, and an empty one."""
+        yield from map(pack_parts, self._rows())
+        for name, group in self.groups.items():
+            yield pack_parts([name])
+            yield from group.split()
+        yield b""
+
+    def _rows(self) -> Iterator[tuple[bytes | bytearray, ...]]:
+        yield bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))
         fields: tuple[bytes, ...] = ()
         for block in self.open_blocks():
-            yield from (
-                block.first,
-                b"" if block.fields == fields else pack_parts(block.fields),
-                block.rows,
-                block.data,
-            )
+            yield block.first, b"" if block.fields == fields else pack_parts(block.fields), block.rows, block.data
             fields = block.fields
-        for name, group in self.groups.items():
-            yield from (name, group.pack())
 
     @classmethod
     def unpack(cls, raw: bytes) -> Stream:
@@ -425,22 +425,40 @@ class Stream:
         """
         head, count = islice(rest := iter(each_part(raw)), 2)
         stream = cls()
-        stream._counts[:], stream.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
-        fields: tuple[bytes, ...] = ()
-        length = 0
         for left in reversed(range(*_BLOCKS.unpack(count))):
-            first, names, rows, data = islice(rest, 4)
-            fields = tuple(unpack_parts(names)[0]) if names else fields
-            block = Block(first, fields, bytearray(rows), bytearray(data))
-            length += block.validate()
-            stream.blocks.append(block.sealed() if left else block)
+            stream._load_block(islice(rest, 4), is_last=not left)
         for name, group in zip(rest, rest, strict=True):
             stream.groups[name] = Group.unpack(group)
-        if len(head) != _COUNTS.size + len(ID_MIN) or length != len(stream):
-            raise corrupt_snapshot("a stream's entries do not match its declared length")
+        stream._load_counts(head)
         return stream
 
-    def digest_parts(self) -> Iterator[bytes]:
+    @classmethod
+    def join(cls) -> Joining[Stream]:
+        """Build a stream from the output of :meth:`split`."""
+        head, count = each_part((yield))
+        stream = cls()
+        for left in reversed(range(*_BLOCKS.unpack(count))):
+            stream._load_block(each_part((yield)), is_last=not left)
+        while piece := (yield):
+            (name,) = each_part(piece)
+            stream.groups[name] = yield from Group.join()
+        stream._load_counts(head)
+        return stream
+
+    def _load_block(self, parts: Iterable[bytes], *, is_last: bool) -> None:
+        first, names, rows, data = parts
+        fields = tuple(each_part(names)) if names else self.blocks[-1].fields if self.blocks else ()
+        block = Block(first, fields, bytearray(rows), bytearray(data))
+        block.validate()
+        self.blocks.append(block if is_last else block.sealed())
+
+    def _load_counts(self, head: bytes) -> None:
+        self._counts[:], self.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
+        _, length, _ = _COUNTS.unpack(self._counts)
+        if len(self.deleted_id) != len(ID_MIN) or length != sum([block.live for block in self.blocks]):
+            raise corrupt_snapshot("a stream's entries do not match its declared length")
+
+    def digest_parts(self) -> Iterator[Part]:
         """Yield the byte strings that represent the stream in digests. Blocks are hashed separately, since a stream may
         be gigabytes.
         """
@@ -450,7 +468,7 @@ class Stream:
             yield from block.fields
         for name in sorted(self.groups):
             yield name
-            yield self.groups[name].pack()
+            yield self.groups[name].digest_part()
 
     # ------------------------------------------------------------ savepoints
     def save(self, log: UndoLog) -> bool:

@@ -591,9 +591,25 @@ def write_incarnation_snapshot(path: Path) -> None:
     write_machine_snapshot(path, machine)
 
 
-def write_machine_snapshot(path: Path, machine: StateMachine) -> None:
+def machine_with_every_type() -> StateMachine:
+    machine = StateMachine()
+    rows = (
+        *("SET text value", "RPUSH list a b", "SADD set 1 x", "HSET plain f v g -1", "HSET hash f v g -1"),
+        *("ZADD zset 3 o -inf m", *FIELD_TTLS, *RELEASED_ENTRIES, *DOCUMENTS, *VECTORS, *TIME_SERIES, *PROBABILISTIC),
+        *('JSON.SET users:2 $.a [[1,2,3,4,5],"abcdefghijklmnopqrstuvwxyz",{"b":[null]},1]', "EXPIRE list 50"),
+    )
+    machine.apply(10, header(STAMP_MS, V11) + encode_group(plain_group(*(row.encode().split() for row in rows))))
+    return machine
+
+
+def write_snapshot_in_pieces(path: Path) -> None:
+    with mock.patch("raftkv.documents.pieces.PIECE_BYTES", 40):
+        write_machine_snapshot(path, machine_with_every_type(), large_bytes=0)
+
+
+def write_machine_snapshot(path: Path, machine: StateMachine, **options: int) -> None:
     writer = SnapshotStore(str(path.parent)).begin(SnapshotMeta(10, 4, wrap(MEMBERS, b"\x01")))
-    writer.write(b"".join(machine.dump()))
+    writer.write(b"".join(machine.dump(**options)))
     (path.parent / writer.commit().name).rename(path)
 
 
@@ -1020,6 +1036,7 @@ def current() -> Iterator[tuple[str, Any]]:
     )
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     yield "snapshot-1-state-6-cluster-11", lambda path: write_machine_snapshot(path, machine_with_lineage())
+    yield "snapshot-1-state-6-cluster-11-pieces", write_snapshot_in_pieces
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)

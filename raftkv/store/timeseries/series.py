@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 import sys
 from array import array
+from collections import deque
+from collections.abc import Iterator
 from itertools import chain
 from operator import lt
 from typing import Annotated, Final, Literal, TypeAlias, TypeVar
@@ -19,9 +21,10 @@ from msgspec import Meta, Raw
 from msgspec.structs import astuple
 
 from raftkv.serialization import encode_msgpack
+from raftkv.store.pieces import Joining
 from raftkv.store.timeseries.aggregation import AGGREGATORS, bucket_start
 from raftkv.store.timeseries.partial_bucket import PartialBucket
-from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Columns, Samples
+from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Columns, Samples
 from raftkv.util.undo import Journaled, UndoLog
 
 T = TypeVar("T")
@@ -168,9 +171,33 @@ class TimeSeries(Journaled):
 
     def pack(self) -> bytes:
         """Serialize the series as MessagePack, with the samples as two little-endian columns."""
+        return self._pack(*pack_columns(self.samples.between(0, TIMESTAMP_MAX)))
+
+    def _pack(self, times: bytes, values: bytes) -> bytes:
         rules = [rule if rule.partial is not None else astuple(rule)[:-1] for rule in self.rules]
-        columns = pack_columns(self.samples.between(0, TIMESTAMP_MAX))
-        return encode_msgpack((self.settings, self.source, rules, *columns))
+        return encode_msgpack((self.settings, self.source, rules, times, values))
+
+    def split(self) -> Iterator[bytes]:
+        """Yield :meth:`pack` in pieces: all but the columns, and for each column its header, chunks and an empty piece."""
+        yield self._pack(b"", b"").removesuffix(2 * _binary_header(0))
+        for column in (0, 1):
+            yield _binary_header(len(self) * SAMPLE_BYTES // 2)
+            yield from (pack_columns(chunk)[column] for chunk in self.samples.walk(0, TIMESTAMP_MAX, reverse=False))
+            yield b""
+
+    @classmethod
+    def join(cls) -> Joining[TimeSeries]:
+        """Build a series from the output of :meth:`split`."""
+        series, times = cls.unpack((yield) + 2 * _binary_header(0)), deque[bytes]()
+        header = yield
+        while chunk := (yield):
+            times.append(chunk)
+        yield
+        while chunk := (yield):
+            series.samples.extend(unpack_columns(times.popleft(), chunk))
+        if header != _binary_header(len(series) * SAMPLE_BYTES // 2):
+            raise ValueError("a time series is malformed")
+        return series
 
     @classmethod
     def unpack(cls, raw: bytes) -> TimeSeries:
@@ -195,6 +222,12 @@ class TimeSeries(Journaled):
             and (self.source is None or not self.rules)
             and math.isfinite(self.settings.ignore_difference)
         )
+
+
+def _binary_header(size: int) -> bytes:
+    """Return what precedes a byte string in MessagePack."""
+    code, width = (0xC4, 1) if size < 1 << 8 else (0xC5, 2) if size < 1 << 16 else (0xC6, 4)
+    return bytes([code]) + size.to_bytes(width)
 
 
 def ascends_from(before: int, times: array[int]) -> bool:

@@ -2,7 +2,8 @@
 
 A value has three external forms:
 
-* *packed*, for snapshots. It preserves all state that later replies depend on, such as insertion order.
+* *packed*, for snapshots. It preserves all state that later replies depend on, such as insertion order. A large
+  value is stored as *pieces* instead, which preserve the same.
 * *RDB*, for RDB files and DUMP payloads. It is defined by Redis.
 * *elements*, a list whose items are byte strings, or tuples of byte strings and numbers. RDB readers produce elements,
   imports turn them into commands, and the offline tools display them.
@@ -14,10 +15,12 @@ Once a type is released, changing any of these requires a new cluster version.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from io import BytesIO
 from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from raftkv.errors import CommandError, LimitError, RaftKVError
+from raftkv.store.pieces import LARGE_BYTES, PIECE_BYTES, Joining, Part
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.util.undo import UndoLog, take_attributes
 from raftkv.versions import V1
@@ -31,6 +34,7 @@ BYTES_OVERHEAD: Final = 33
 LISTPACK_BYTES_MAX: Final = 64
 """The longest element that Redis stores in a listpack by default."""
 _FLOAT_BYTES: Final = 24
+_SAMPLES: Final = 8
 
 
 class PayloadError(RaftKVError):
@@ -154,8 +158,28 @@ class ValueType(ABC, Generic[T]):
     def unpack(self, raw: bytes, /) -> T:
         """Deserialize the output of :meth:`pack`. Corrupt data may raise InvariantError, ValueError or struct.error."""
 
-    def digest_parts(self, value: T, /) -> Iterable[bytes]:
-        """Return the byte strings to hash. Override this if equal values may be packed differently."""
+    def is_large(self, value: T, large_bytes: float = LARGE_BYTES, /) -> bool:
+        """Return whether a snapshot stores a value in pieces. Replicas need not agree on that."""
+        return self.measure_memory(value, _SAMPLES) > large_bytes
+
+    def split(self, value: T, /) -> Iterator[bytes]:
+        """Serialize a value in pieces of bounded size, from which :meth:`join` can tell the last.
+
+        The default cuts up the packed form. A type for which that is a large copy overrides both methods.
+        """
+        packed = self.pack(value)
+        yield from (packed[at : at + PIECE_BYTES] for at in range(0, len(packed), PIECE_BYTES))
+        yield b""
+
+    def join(self) -> Joining[T]:
+        """Build a value from the output of :meth:`split`."""
+        packed = BytesIO()  # which grows in place, and gives up its buffer without a copy
+        while piece := (yield):
+            packed.write(piece)
+        return self.unpack(packed.getvalue())
+
+    def digest_parts(self, value: T, /) -> Iterable[Part]:
+        """Return the byte strings to hash. Override this if equal values may be packed differently, or can be large."""
         return [self.pack(value)]
 
     spill_length_max: ClassVar[int] = 10_000

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import repeat
 from typing import Any, ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
 from raftkv.store.expiring_hash import DEADLINE_MAX_MS, ExpiringHash
-from raftkv.store.parts import corrupt_snapshot, unpack_parts
+from raftkv.store.parts import compacted, corrupt_snapshot, unpack_parts
+from raftkv.store.pieces import Joining, in_order, pack_rows, unpack_rows
 from raftkv.store.rdb.encodings import PackedError, listpack
 from raftkv.store.rdb.primitives import ReadElements, Reader, length
 from raftkv.store.value_types.base import ValueIndexes, ValueType
@@ -23,7 +25,8 @@ _FIXED_BYTES: Final = 450
 """The memory of the containers for deadlines, and of the key's place in the database's index of field deadlines."""
 _DEADLINE_BYTES: Final = 140
 """The memory of one deadline: an integer, a tuple, and their shares of a dict and a list."""
-_TIME_BYTES: Final = 8
+_TIME: Final = struct.Struct("<q")
+_TIME_BYTES: Final = _TIME.size
 _NEVER_IN_VALKEY: Final = -1
 
 
@@ -57,8 +60,13 @@ def _read_valkey(reader: Reader) -> Iterator[_Field]:
         yield (name, value) if at_ms == _NEVER_IN_VALKEY else _field(name, value, at_ms)
 
 
-def _packed_deadlines(value: ExpiringHash, names: Iterable[bytes]) -> bytes:
-    return struct.pack(f"<{len(value)}q", *[value.deadlines.get(name, 0) for name in names])
+def _packed_deadlines(value: ExpiringHash) -> Iterator[bytes]:
+    return map(_TIME.pack, map(value.deadlines.get, value.fields, repeat(0)))
+
+
+def _check_deadlines(times: Collection[int]) -> None:
+    if not any(times) or min(times) < 0 or max(times) > DEADLINE_MAX_MS:
+        raise corrupt_snapshot("the field deadlines of a hash are invalid")
 
 
 def deadline_commands(key: bytes, deadlines: Iterable[tuple[bytes, int]]) -> list[list[bytes]]:
@@ -100,18 +108,35 @@ class ExpiringHashType(ValueType[ExpiringHash]):
 
     def pack(self, value: ExpiringHash, /) -> bytes:
         """Pack the fields as a plain hash, followed by the deadline of each (i64, 0 for none)."""
-        return HASH.pack(value.fields) + _packed_deadlines(value, value.fields)
+        return b"".join([HASH.pack(value.fields), *compacted(_packed_deadlines(value))])
 
     def unpack(self, raw: bytes, /) -> ExpiringHash:
         parts, end = unpack_parts(raw)
         fields = HashValue(zip(parts[::2], parts[1::2], strict=True))
         times = struct.unpack(f"<{len(fields)}q", raw[end:])
-        if not any(times) or min(times) < 0 or max(times) > DEADLINE_MAX_MS:
-            raise corrupt_snapshot("the field deadlines of a hash are invalid")
+        _check_deadlines(times)
         return ExpiringHash(fields, {name: at_ms for name, at_ms in zip(fields, times, strict=True) if at_ms})
 
-    def digest_parts(self, value: ExpiringHash, /) -> Iterable[bytes]:
-        return [*HASH.digest_parts(value.fields), _packed_deadlines(value, sorted(value.fields))]
+    def split(self, value: ExpiringHash, /) -> Iterator[bytes]:
+        return pack_rows(value.fields, value.fields.values(), _packed_deadlines(value))
+
+    def join(self) -> Joining[ExpiringHash]:
+        value = ExpiringHash(HashValue(), {})
+        while piece := (yield):
+            names, contents, times = unpack_rows(piece, 3)
+            value.fields.update(dict(zip(names, contents, strict=True)))
+            for name, (at_ms,) in zip(names, map(_TIME.unpack, times), strict=True):
+                if at_ms:
+                    value.set_deadline((name,), at_ms)
+        _check_deadlines(value.deadlines.values())
+        return value
+
+    def digest_parts(self, value: ExpiringHash, /) -> Iterator[bytes]:
+        times = bytearray()
+        for name in in_order(value.fields):
+            times += _TIME.pack(value.deadlines.get(name, 0))
+            yield from (name, value.fields[name])
+        yield bytes(times)
 
     def element_bytes(self, value: ExpiringHash, /) -> int:
         return HASH.element_bytes(value.fields) + _DEADLINE_BYTES * len(value.deadlines)

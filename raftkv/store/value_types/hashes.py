@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, tee
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
 from raftkv.store.parts import each_part, pack_parts
+from raftkv.store.pieces import Joining, in_order, pack_rows, unpack_rows
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
@@ -54,9 +55,18 @@ class HashType(ContainerType[HashValue]):
         parts = iter(each_part(raw))
         return HashValue(zip(parts, parts, strict=True))
 
+    def split(self, value: HashValue, /) -> Iterator[bytes]:
+        return pack_rows(value, value.values())
+
+    def join(self) -> Joining[HashValue]:
+        value = HashValue()
+        while piece := (yield):
+            value.update(dict(zip(*unpack_rows(piece, 2), strict=True)))
+        return value
+
     def digest_parts(self, value: HashValue, /) -> Iterable[bytes]:
-        names = sorted(value)
-        return chain.from_iterable(zip(names, map(value.__getitem__, names), strict=True))
+        names, again = tee(in_order(value))
+        return chain.from_iterable(zip(names, map(value.__getitem__, again), strict=True))
 
     def element_bytes(self, value: HashValue, /) -> int:
         return _ELEMENT_BYTES * len(value) + sum(map(len, value)) + sum(map(len, value.values()))

@@ -9,6 +9,7 @@ from typing import ClassVar, Final
 from raftkv.documents import text
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
+from raftkv.store.pieces import Joining, Part, joined
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import ValueType
 from raftkv.store.value_types.registry import register
@@ -66,6 +67,16 @@ class JsonType(ValueType[Document]):
 
     def unpack(self, raw: bytes, /) -> Document:
         return Document.unpack(raw)
+
+    def split(self, value: Document, /) -> Iterator[bytes]:
+        return value.split()
+
+    def join(self) -> Joining[Document]:
+        return Document.join()
+
+    def digest_parts(self, value: Document, /) -> list[Part]:
+        # A value that can be spilled is hashed on the event loop, and splitting a document is several times slower.
+        return [value.pack() if len(value) <= self.spill_length_max else joined(value.split)]
 
     def measure_memory(self, value: Document, _samples: int, /) -> int:
         return value.memory - _STR_SIZE_DELTA * value.strings

@@ -8,11 +8,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import ClassVar, Final, TypeAlias, TypeVar
 
+from raftkv.store.pieces import Joining
 from raftkv.store.probabilistic import bloom, cuckoo, top_k
 from raftkv.store.probabilistic.bloom import BloomFilter, SubFilter
 from raftkv.store.probabilistic.count_min import CountMinSketch
 from raftkv.store.probabilistic.cuckoo import CuckooFilter
-from raftkv.store.probabilistic.pages import Pages
+from raftkv.store.probabilistic.pages import PAGE_BYTES, Pages
 from raftkv.store.probabilistic.sketch import Sketch, require
 from raftkv.store.probabilistic.t_digest import TDigest, capacity_for
 from raftkv.store.probabilistic.top_k import Entry, TopK
@@ -155,6 +156,19 @@ class ProbabilisticType(ValueType[_S]):
 
     def unpack(self, raw: bytes, /) -> _S:
         value: _S = self.value_class.unpack(raw)
+        return value
+
+    def split(self, value: _S, /) -> Iterator[bytes]:
+        yield value.header()
+        yield from (bytes(page) for table in value.tables for page in table.pages)
+
+    def join(self) -> Joining[_S]:
+        value: _S = self.value_class.from_header((yield))
+        for table in value.tables:
+            for at in range(0, table.size, PAGE_BYTES):
+                page = yield
+                require(len(page) == min(PAGE_BYTES, table.size - at), "a page has the wrong size")
+                table.write(at, page)
         return value
 
     def digest_parts(self, value: _S, /) -> list[bytes]:

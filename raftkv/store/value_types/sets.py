@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import ClassVar, Final
@@ -10,6 +10,7 @@ from typing import ClassVar, Final
 from raftkv.fast import IndexedSet
 from raftkv.store.listpack import integer_in
 from raftkv.store.parts import each_part, pack_parts
+from raftkv.store.pieces import Joining, in_order, pack_rows
 from raftkv.store.rdb.encodings import intset, listpack
 from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
 from raftkv.store.value_types.base import ContainerType
@@ -44,8 +45,17 @@ class SetType(ContainerType[IndexedSet]):
     def unpack(self, raw: bytes, /) -> IndexedSet:
         return IndexedSet(each_part(raw))
 
+    def split(self, value: IndexedSet, /) -> Iterator[bytes]:
+        return pack_rows(value)
+
+    def join(self) -> Joining[IndexedSet]:
+        value = IndexedSet()
+        while piece := (yield):
+            value.update(each_part(piece))
+        return value
+
     def digest_parts(self, value: IndexedSet, /) -> Iterable[bytes]:
-        return sorted(value)
+        return in_order(value)
 
     def element_bytes(self, value: IndexedSet, /) -> int:
         return _ELEMENT_BYTES * len(value) + sum(map(len, value))

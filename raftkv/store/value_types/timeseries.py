@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from raftkv.fast.plain_accounting import measure_objects
+from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined
 from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Samples
@@ -97,6 +98,18 @@ class TimeSeriesType(ValueType[TimeSeries]):
 
     def unpack(self, raw: bytes, /) -> TimeSeries:
         return TimeSeries.unpack(raw)
+
+    def is_large(self, value: TimeSeries, large_bytes: float = LARGE_BYTES, /) -> bool:
+        return _EMPTY_BYTES + SAMPLE_BYTES * len(value) > large_bytes
+
+    def split(self, value: TimeSeries, /) -> Iterator[bytes]:
+        return value.split()
+
+    def join(self) -> Joining[TimeSeries]:
+        return TimeSeries.join()
+
+    def digest_parts(self, value: TimeSeries, /) -> list[Part]:
+        return [joined(value.split) if self.is_large(value) else value.pack()]
 
     def element_bytes(self, value: TimeSeries, /) -> int:
         labels = sum(2 * BYTES_OVERHEAD + len(name) + len(text) for name, text in value.settings.labels)

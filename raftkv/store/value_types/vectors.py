@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import repeat
+from itertools import chain, repeat
 from typing import ClassVar, Final, NamedTuple
 
 from raftkv.fast import HashValue
 from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, unpack_parts
+from raftkv.store.pieces import Joining, Part, joined, pack_generated, pack_rows, unpack_rows
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueType
 from raftkv.store.value_types.registry import register
@@ -92,6 +93,18 @@ def _string(text: bytes) -> bytes:
     return length(MODULE_STRING) + length(len(text)) + text
 
 
+def _attributes(value: VectorSet) -> Iterator[bytes]:
+    return map(value.attributes.get, value.names, repeat(b""))
+
+
+def _texts(value: VectorSet) -> Iterator[bytes]:
+    return chain(value.names, _attributes(value))
+
+
+def _records(value: VectorSet) -> Iterator[bytes]:
+    return map(value.records.__getitem__, value.names)
+
+
 class VectorSetType(ValueType[VectorSet]):
     """All external forms of a set list its elements in the order of their names."""
 
@@ -114,9 +127,7 @@ class VectorSetType(ValueType[VectorSet]):
         return b"raw"
 
     def pack(self, value: VectorSet, /) -> bytes:
-        names = list(value.names)
-        texts = pack_parts([*names, *map(value.attributes.get, names, repeat(b""))])
-        return b"".join([texts, _HEADER.pack(*value.layout), *map(value.records.__getitem__, names)])
+        return b"".join([pack_parts(_texts(value)), _HEADER.pack(*value.layout), *_records(value)])
 
     def unpack(self, raw: bytes, /) -> VectorSet:
         texts, at = unpack_parts(raw)
@@ -128,6 +139,26 @@ class VectorSetType(ValueType[VectorSet]):
         if end != len(raw) or not 0 < count == len(value):
             raise corrupt_snapshot("a vector set has the wrong number of elements")
         return value
+
+    def split(self, value: VectorSet, /) -> Iterator[bytes]:
+        yield _HEADER.pack(*value.layout)
+        yield from pack_rows(value.names, _records(value), _attributes(value))
+
+    def join(self) -> Joining[VectorSet]:
+        value = VectorSet(Layout.checked(*_HEADER.unpack((yield))), {}, {})
+        while piece := (yield):
+            for name, record, text in zip(*unpack_rows(piece, 3), strict=True):
+                if len(record) != value.layout.record_bytes:
+                    raise corrupt_snapshot("a vector has the wrong size")
+                value.put(name, record)
+                value.set_attributes(name, text)
+        return value
+
+    def digest_parts(self, value: VectorSet, /) -> list[Part]:
+        def chunks() -> Iterator[bytes]:
+            return chain(pack_generated(lambda: _texts(value)), [_HEADER.pack(*value.layout)], _records(value))
+
+        return [joined(chunks) if self.is_large(value) else self.pack(value)]
 
     def direct_bytes(self, value: VectorSet, /) -> int:
         elements = len(value) * (_ELEMENT_BYTES + value.layout.record_bytes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice
@@ -11,7 +12,8 @@ from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import ZSet
-from raftkv.store.parts import compacted, each_part, pack_parts, suffix_of
+from raftkv.store.parts import compacted, each_part, little_endian, pack_parts, suffix_of
+from raftkv.store.pieces import Joining, pack_rows, unpack_rows
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
@@ -19,6 +21,7 @@ from raftkv.store.value_types.registry import register
 
 _Member: TypeAlias = tuple[bytes, float]
 
+_SCORE: Final = struct.Struct("<d")
 _ELEMENT_BYTES: Final = 136
 _LISTPACK_ENTRIES_MAX: Final = 128
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
@@ -86,8 +89,19 @@ class SortedSetType(ContainerType[ZSet]):
         scores = chain.from_iterable(struct.iter_unpack("<d", suffix_of(raw)))
         return ZSet(zip(each_part(raw), scores, strict=True))
 
+    def split(self, value: ZSet, /) -> Iterator[bytes]:
+        return pack_rows(value.scores, map(_SCORE.pack, value.scores.values()))
+
+    def join(self) -> Joining[ZSet]:
+        value = ZSet()
+        while piece := (yield):
+            members, scores = unpack_rows(piece, 2)
+            for member, (score,) in zip(members, map(_SCORE.unpack, scores), strict=True):
+                value.add(member, score)
+        return value
+
     def digest_parts(self, value: ZSet, /) -> Iterable[bytes]:
-        scores = struct.pack(f"<{len(value)}d", *map(itemgetter(1), value.items()))
+        scores = little_endian(array("d", map(itemgetter(1), value.items())))
         return chain((scores,), map(itemgetter(0), value.items()))
 
     def element_bytes(self, value: ZSet, /) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, suppress
-from itertools import chain
+from itertools import chain, count
 from random import Random
 
 import pytest
@@ -23,6 +23,7 @@ from tests.integration.server.test_resources import capped, needs_root
 make_target = test_resources.make_target
 pytestmark = [pytest.mark.soak, needs_root]
 NAME_BYTES = 200_000
+SHORT_LOG = {"log_retain_bytes": 0, "snapshot_log_bytes": 48 * MIB}
 FILL_MEMORY = """(loop (br_if 0 (i32.ge_s (memory.grow (i32.const 1)) (i32.const 0))))
 (memory.fill (i32.const 0) (i32.const 1) (i32.mul (memory.size) (i32.const 65536))) (loop (br 0))"""
 LARGEST = [
@@ -125,6 +126,18 @@ class Clients(ExitStack):
         connection = self.connect()
         wait_until(lambda: not isinstance(connection.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
 
+    def catch_up_from_a_snapshot(self):
+        cluster = self.target.cluster[0]
+        leader = self.enter_context(cluster.connect(cluster.leader(), TIMEOUT_S))
+        cluster.pause(follower := cluster.follower())
+        for _ in range(6):
+            for number in range(40):
+                leader.request("DEL", Random(number).randbytes(MIB))
+            wait_until(lambda: not isinstance(leader.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
+        cluster.resume(follower)
+        cluster.wait_converged(TIMEOUT_S)
+        assert "installed the leader's" in cluster.log(follower, 1000)
+
     def watch_replay(self):
         """Return the kind of the first message, because the replay may fail for lack of memory."""
         with self.target.connect() as connection:
@@ -197,35 +210,48 @@ def test_full_tables_and_the_largest_requests(make_target, monkeypatch, policy, 
 
 
 def test_a_follower_with_full_tables_installs_a_snapshot(make_target, monkeypatch):
-    settings = {"maxmemory_policy": "noeviction", "log_retain_bytes": 0, "snapshot_log_bytes": 48 * MIB}
-    target = make_target(1, 3, NEW_INTERPRETER, maxmemory=128 * MIB, **settings)
-    cluster = target.cluster[0]
+    target = make_target(1, 3, NEW_INTERPRETER, maxmemory=128 * MIB, maxmemory_policy="noeviction", **SHORT_LOG)
     with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
         target.start()
         for step in STEPS[: STEPS.index(Clients.data) + 1]:
             step(clients)
-        leader = clients.enter_context(cluster.connect(cluster.leader(), TIMEOUT_S))
-        cluster.pause(follower := cluster.follower())
-        for _ in range(6):
-            for number in range(40):
-                leader.request("DEL", Random(number).randbytes(MIB))
-            wait_until(lambda: not isinstance(leader.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
-        cluster.resume(follower)
-        cluster.wait_converged(TIMEOUT_S)
-        assert "installed the leader's" in cluster.log(follower, 1000)
+        clients.catch_up_from_a_snapshot()
         report(target, "the snapshot", RAM_BYTES_MIN)
 
 
-@pytest.mark.parametrize("policy", ["noeviction", "tier"])
-def test_a_node_that_one_queue_has_filled_restarts(make_target, monkeypatch, policy):
-    target = make_target(1, 1, NEW_INTERPRETER, maxmemory_policy=policy, maxmemory=128 * MIB)
+def in_a_loop(call):
+    script = f"for at = ARGV[1], ARGV[1] + 4999 do redis.call({call}) end"
+    return lambda number: ["EVAL", script, 1, "large", 5000 * number + 1]
+
+
+GROWING = {
+    "string": lambda number: ["APPEND", "large", Random(number).randbytes(4 * MIB)],
+    "queue": lambda number: ["RPUSH", "large", *[Random(number).randbytes(50_000)] * 10],
+    "short elements": lambda _: ["RPUSH", "large", *["abc"] * 50_000],
+    "set": lambda number: ["SADD", "large", *range(10_000 * number, 10_000 * (number + 1))],
+    "hash": lambda number: ["HSET", "large", *range(10_000 * number, 10_000 * (number + 1))],
+    "sorted set": lambda number: ["ZADD", "large", *range(10_000 * number, 10_000 * (number + 1))],
+    "stream": in_a_loop("'XADD', KEYS[1], '*', 'f', 'v'"),
+    "time series": in_a_loop("'TS.ADD', KEYS[1], at, 1"),
+    "document": lambda number: (
+        ["JSON.ARRAPPEND", "large", "$", *['{"a":[1000,"bc"]}'] * 1000] if number else ["JSON.SET", "large", "$", "[]"]
+    ),
+}
+
+
+@pytest.mark.parametrize(("shape", "policy"), [*((shape, "noeviction") for shape in GROWING), ("queue", "tier")])
+def test_nodes_that_one_value_has_filled_restart_and_catch_up(make_target, monkeypatch, shape, policy):
+    target = make_target(1, 3, NEW_INTERPRETER, maxmemory=128 * MIB, maxmemory_policy=policy, **SHORT_LOG)
+    cluster = target.cluster[0]
     with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
         target.start()
-        clients.until_refused(["RPUSH", "queue", *[Random(number).randbytes(50_000)] * 10] for number in range(400))
-        length = clients.connect().request("LLEN", "queue")
-        clients.snapshot()
+        clients.until_refused(map(GROWING[shape], count()))
+        cluster.wait_converged(TIMEOUT_S)
+        clients.catch_up_from_a_snapshot()
+        report(target, "the snapshot", RAM_BYTES_MIN)
         target.restart()
-        assert clients.connect().request("LLEN", "queue") == length
+        cluster.wait_converged(TIMEOUT_S)
+        assert clients.connect().request("MEMORY", "USAGE", "large") > 64 * MIB
         report(target, "restart", RAM_BYTES_MIN)
 
 

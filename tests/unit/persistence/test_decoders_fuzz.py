@@ -167,7 +167,7 @@ def checksums(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
             module = importlib.import_module(found.name)
             if hasattr(module, "crc32c"):
                 monkeypatch.setattr(module, "crc32c", lambda data, seed=0: 1)
-        monkeypatch.setattr(raftkv.store.dump, "xxh3_64", type("One", (), {"update": len, "intdigest": lambda _: 1}))
+        monkeypatch.setattr(raftkv.store.dump, "xxh3_64_intdigest", lambda data: 1)
         monkeypatch.setattr(raftkv.store.loader, "xxh3_64_intdigest", lambda data: 1)
         monkeypatch.setattr(rdb, "_CRC64", type("Same", (), {"calc": staticmethod(lambda data, seed=0: 1)}))
     return str(request.param)
@@ -349,6 +349,18 @@ def test_history_that_moves_with_a_slot(mutation):
     with bounded_rss():
         target.apply(1, header(STAMP_MS, 10) + b"".join(map(encode_group, (*before, stage, take))))
         StateMachine().load([*target.dump()])
+
+
+@functools.cache
+def dumped_in_pieces(checksums: str) -> bytes:  # the argument is only a cache key
+    return b"".join(raftkv.store.dump.dump(golden.machine_with_every_type().keyspace, 0))
+
+
+@FUZZ
+@given(mutation=mutations)
+def test_keyspace_with_values_in_pieces(checksums, mutation):
+    with bounded_rss(), contextlib.suppress(InvariantError):
+        load([mutated(dumped_in_pieces(checksums), mutation)])
 
 
 @functools.cache

@@ -10,6 +10,7 @@ from raftkv.fast import weigh
 from raftkv.fast.plain_accounting import measure_objects
 from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION
+from raftkv.store.pieces import LARGE_BYTES, Joining, Part
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.store.stream import Stream
 from raftkv.store.value_types.base import Replay, ValueType
@@ -78,7 +79,16 @@ class StreamType(ValueType[Stream]):
     def unpack(self, raw: bytes, /) -> Stream:
         return Stream.unpack(raw)
 
-    def digest_parts(self, value: Stream, /) -> Iterable[bytes]:
+    def is_large(self, value: Stream, large_bytes: float = LARGE_BYTES, /) -> bool:
+        return value.memory() > large_bytes  # which counts the blocks as they are packed, not sealed
+
+    def split(self, value: Stream, /) -> Iterator[bytes]:
+        return value.split()
+
+    def join(self) -> Joining[Stream]:
+        return Stream.join()
+
+    def digest_parts(self, value: Stream, /) -> Iterable[Part]:
         return value.digest_parts()
 
     def direct_bytes(self, value: Stream, /) -> int:
