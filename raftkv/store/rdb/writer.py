@@ -19,6 +19,7 @@ from raftkv.store.cold import in_batches, read_through
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database
+from raftkv.store.parts import compacted
 from raftkv.store.rdb.footer import CRC64, VERSION, with_footer
 from raftkv.store.rdb.primitives import length, write_strings
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
@@ -107,13 +108,13 @@ def _keys(database: Database, *, modules: Modules, field_ttls: bool) -> Iterator
         buckets = (table.detach() for table in tables)
         if is_cold:
             for batch in in_batches(chain.from_iterable(map(dict.items, buckets))):
-                yield _rows(database, read_through(batch), modules=modules, field_ttls=field_ttls)
+                yield from _rows(database, read_through(batch), modules=modules, field_ttls=field_ttls)
         else:
             for bucket in buckets:
-                yield _rows(database, bucket.items(), modules=modules, field_ttls=field_ttls)
+                yield from _rows(database, bucket.items(), modules=modules, field_ttls=field_ttls)
 
 
-def _rows(database: Database, items: Iterable[tuple[bytes, Any]], *, modules: Modules, field_ttls: bool) -> bytes:
+def _rows(database: Database, items: Iterable[tuple[bytes, Any]], *, modules: Modules, field_ttls: bool) -> list[bytes]:
     expiries, now_ms, rows = database.expiries if database.expires_count else None, database.now_ms, []
     for key, value in items:
         if type(value) is ExpiringHash and not value.has_live_fields(now_ms):
@@ -131,4 +132,4 @@ def _rows(database: Database, items: Iterable[tuple[bytes, Any]], *, modules: Mo
                 written = written.fields
             value_type = value_type_of(written)
             rows += (bytes([value_type.rdb_type]), length(len(key)), key, *value_type.write_rdb(written))
-    return b"".join(rows)
+    return compacted(rows)  # joining them would copy a large value twice more

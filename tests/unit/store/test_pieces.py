@@ -18,6 +18,7 @@ from raftkv.store.cold import value_digest
 from raftkv.store.dump import CHUNK_BYTES, dump
 from raftkv.store.dump_format import FRAME
 from raftkv.store.loader import load
+from raftkv.store.rdb import writer
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
 from raftkv.versions import V10, V11
 from tests.golden import write as golden
@@ -163,3 +164,8 @@ def test_a_large_value_is_never_copied(shape):
 def test_the_collections_of_one_slot_do_not_share_one_frame():
     node = Node(*([b"RPUSH", b"{tag}%d" % number, bytes(50_000)] for number in range(100)))
     assert max(map(len, frames(dump(node.machine.keyspace)))) < 3 * CHUNK_BYTES
+
+
+def test_an_rdb_file_has_a_long_list_in_several_chunks():
+    databases = Node([b"RPUSH", b"k", *names(300, 10_000)]).machine.keyspace.databases
+    assert max(map(len, writer.dump(databases, {}))) < 2 * CHUNK_BYTES
