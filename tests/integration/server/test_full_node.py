@@ -23,7 +23,7 @@ from tests.integration.server.test_resources import capped, needs_root
 make_target = test_resources.make_target
 pytestmark = [pytest.mark.soak, needs_root]
 NAME_BYTES = 200_000
-SHORT_LOG = {"log_retain_bytes": 0, "snapshot_log_bytes": 48 * MIB}
+SHORT_LOG = {"log_retain_bytes": 0, "snapshot_log_bytes": 48 * MIB, "segment_bytes": MIB}
 FILL_MEMORY = """(loop (br_if 0 (i32.ge_s (memory.grow (i32.const 1)) (i32.const 0))))
 (memory.fill (i32.const 0) (i32.const 1) (i32.mul (memory.size) (i32.const 65536))) (loop (br 0))"""
 LARGEST = [
@@ -130,13 +130,13 @@ class Clients(ExitStack):
         cluster = self.target.cluster[0]
         leader = self.enter_context(cluster.connect(cluster.leader(), TIMEOUT_S))
         cluster.pause(follower := cluster.follower())
-        for _ in range(6):
-            for number in range(40):
+        for _ in range(3):
+            for number in range(20):
                 leader.request("DEL", Random(number).randbytes(MIB))
             wait_until(lambda: not isinstance(leader.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
         cluster.resume(follower)
+        wait_until(lambda: "installed the leader's" in cluster.log(follower, 1000), "the installation", TIMEOUT_S)
         cluster.wait_converged(TIMEOUT_S)
-        assert "installed the leader's" in cluster.log(follower, 1000)
 
     def watch_replay(self):
         """Return the kind of the first message, because the replay may fail for lack of memory."""
@@ -246,7 +246,8 @@ def test_nodes_that_one_value_has_filled_restart_and_catch_up(make_target, monke
     with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
         target.start()
         clients.until_refused(map(GROWING[shape], count()))
-        cluster.wait_converged(TIMEOUT_S)
+        wait_until(lambda: all(map(cluster.serves, cluster.running)), "the followers", TIMEOUT_S)
+        cluster.probe_timeout_s = TIMEOUT_S  # a digest of millions of elements takes long
         clients.catch_up_from_a_snapshot()
         report(target, "the snapshot", RAM_BYTES_MIN)
         target.restart()
