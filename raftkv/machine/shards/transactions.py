@@ -421,17 +421,18 @@ class TransactionState:
         ``aborted`` has the errors of the commands that have failed on every replica and are skipped, by position.
         """
         runner, part = self._host.runner, order.part
-        commands = with_causes(part.commands, part.causes)
+        commands, trial = with_causes(part.commands, part.causes), self.trials.get(order.id)
         if aborted:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
-        trial = self.trials.get(order.id)
+            if trial is not None:
+                trial.forget_replies()
         found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=out_of_memory)
         if isinstance(found, CommandError) and isinstance(order, orders.Prepare):
-            if trial is None and _affects_writes(context, part):
-                # Cluster version 10 has accepted it, without a budget or a trial, and the other parts commit.
+            if _affects_writes(context, part):
+                # The other parts commit. This one is from cluster version 10, or lacks a command of its trial.
                 with _limits_lifted(context):
                     found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=False)
-            else:  # no write depends on it, or an aborted command has made it differ from its trial
+            else:  # the whole transaction only reads
                 code, _, message = found.message.removeprefix(DISCARDED).partition(" ")
                 found = [CommandError(message, code=code)] * len(commands)
         if isinstance(found, CommandError):
@@ -468,7 +469,7 @@ class TransactionState:
             runner.set_refusal(None)
         try:
             reads = nullcontext(commands) if trial is None else reads_of(trial, context, commands)
-            limits = nullcontext() if trial is None else limits_of(trial, context, runner.growth)
+            limits = nullcontext() if trial is None or context.is_decided else limits_of(trial, context, runner.growth)
             with _random_values(context, order.id), limits, reads as repeatable:
                 return run_admitted(
                     self._host,
@@ -664,7 +665,7 @@ def _random_values(context: Context, transaction: TransactionId) -> AbstractCont
 
 @contextmanager
 def _limits_lifted(context: Context) -> Iterator[None]:
-    """Let neither memory nor hooks refuse a part. The limits on work stay, and values still go to the tier."""
+    """Let nothing refuse a part. A limit on work fails only its own command, and values still go to the tier."""
     keyspace, context.is_decided = context.keyspace, True
     if (limits := keyspace.job_limits) is not None:
         keyspace.job_limits = JobLimits(False, limits.admitted, sys.maxsize, limits.command_bytes_max)

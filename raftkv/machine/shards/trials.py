@@ -39,6 +39,10 @@ class Trial(msgspec.Struct, array_like=True):
     def kept_bytes(self) -> int:
         return self.reply_bytes + sum(len(result) for results in self.reads.values() for result in results)
 
+    def forget_replies(self) -> None:
+        """Drop the replies of commands. They are repeated in order, so those of a skipped command would go to the next."""
+        self.reads = {name: results for name, results in self.reads.items() if not name.isupper()}
+
 
 @contextmanager
 def limits_of(trial: Trial, context: Context, growth: GrowthLimit) -> Iterator[None]:

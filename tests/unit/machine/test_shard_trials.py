@@ -217,14 +217,46 @@ def test_a_trial_does_not_rely_on_what_its_entry_has_pinned(shard):
     assert "OOM" in str(shard.apply(before, transaction_group(order)))
 
 
-def test_a_part_keeps_its_budget_if_one_of_its_commands_is_aborted(shard):
-    shard.run("RPUSH a" + " x" * 50_000)
-    limit(shard, MIB)
-    shard.prepare(1, "DEL a", "INCR n", "LRANGE a 0 -1")
+def commit_without_first(shard):
+    """Commit a part whose first command has crashed every replica, and return the replies of the others."""
     entry = header(shard.now_ms, LATEST) + encode_group(transaction_group(Commit(attempt(1))))
     (result,) = shard.machine.apply(shard.machine.index + 1, entry, aborted=[Position(0, 0)])
-    assert [reply[:1] for reply in msgspec.msgpack.decode(result, type=Outcome).replies] == [b"-"] * 3
-    assert shard.run("EXISTS n") == [0]
+    first, *rest = msgspec.msgpack.decode(result, type=Outcome).replies
+    assert b"was aborted" in first
+    return rest
+
+
+def test_the_budget_does_not_refuse_the_rest_of_a_part_with_an_aborted_command(shard):
+    shard.run("RPUSH a" + " x" * 50_000)
+    limit(shard, MIB)
+    shard.prepare(1, "DEL a", "INCR n", "SORT a ALPHA STORE b")
+    assert commit_without_first(shard) == [b":1\r\n", b":50000\r\n"]
+    assert shard.run("GET n", "LLEN b") == [b"1", 50_000]
+    assert shard.run("SORT a ALPHA STORE {a}c")[0].code == "OOM"
+
+
+def test_a_script_that_an_aborted_command_leads_to_a_fixed_limit_fails_alone(shard):
+    script = "redis.call('INCR', 'b') if not redis.call('GET', 'a') then redis.call('GET', 'foreign') end"
+    part = Part(0, [*map(argv_of, ["SET a 1", ["EVAL", script, "2", "a", "b"], "INCR n"])])
+    shard.order(Prepare(attempt(1), 0, part, 2, 1, 1000))
+    assert [reply[:2] for reply in commit_without_first(shard)] == [b"-E", b":1"]
+    assert shard.run("GET n", "GET b") == [b"1", None]
+
+
+def test_a_schema_only_reports_the_rest_of_a_part_with_an_aborted_command(shard):
+    define(shard, 'SCHEMA.SET s a {"required":["name"]}')
+    shard.prepare(1, "HSET a name x", "HSET a age 1")
+    assert commit_without_first(shard) == [b":1\r\n"]
+    assert b"has committed although" in shard.read("HOOK.ERRORS")[0][b"error"]
+
+
+def test_no_command_gets_the_recorded_reply_of_an_aborted_one(shard):
+    define(shard, "FT.CREATE i SCHEMA t TAG")
+    define(shard, f"SCRIPT LOAD {INCR}")
+    shard.run("HSET b t first", "HSET c t second")
+    shard.prepare(1, "FT.GET i b", "FT.GET i c", f"EVALSHA {digest_of(INCR.encode()).decode()} 1 a")
+    define(shard, "SCRIPT FLUSH")
+    assert commit_without_first(shard) == [encode([b"t", b"second"], 2), b":1\r\n"]
 
 
 def test_a_part_from_before_an_upgrade_commits_whole_and_may_use_the_tier(monkeypatch, shard):
