@@ -7,7 +7,6 @@ given one is sent to the target until it confirms, and an aborted one is discard
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -25,7 +24,7 @@ from raftkv.server.shards.messages import ORDER, PREPARE, TargetOrder
 from raftkv.server.shards.preflight import ask_memory
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
-from raftkv.server.shards.sizes import SLOT_BYTES_MAX, ram_to_move, slot_size, too_large, used_databases
+from raftkv.server.shards.sizes import SLOT_BYTES_MAX, VALUE_COPIES, exact_sizes, slot_size, too_large, used_databases
 from raftkv.server.shards.tasks import Done, Operation
 from raftkv.server.shards.transactions.lock_queue import LockQueue
 from raftkv.server.shards.view import ClusterView
@@ -243,7 +242,9 @@ class Mover:
     async def _fits_ram(self, batch: Batch) -> bool:
         """Return whether both shards have the RAM to move a batch. If not, its largest slot is left for later."""
         replica, state = self._replica, self._replica.state
-        here, there, slot = ram_to_move(replica.machine.keyspace, range(batch.first, batch.last + 1))
+        sizes, largest = await exact_sizes(replica, range(batch.first, batch.last + 1))
+        here, slot = VALUE_COPIES * largest, max(sizes, key=sizes.__getitem__)
+        there = here + 2 * sum(sizes.values())  # the target holds all keys twice, staged and installed
         if there <= UNCHECKED_RAM_BYTES:
             return True
         incoming = [range(item.first, item.last + 1) for item in state.directory.plan if item.target == batch.target]
@@ -273,18 +274,18 @@ class Mover:
             data = part.encode(await self._replica.read_disk(part.read) if part.stubs else [])
             size += len(data)
             if size > SLOT_BYTES_MAX + BATCH_BYTES and not state.directory.force:
-                self._note_large_slot(batch, size)
+                await self._note_large_slot(batch, size)
                 return None
             order = orders.Stage(state.number or 0, move, batch.first, batch.last, parts, data)
             await self._order(batch.target, order, TIMEOUT_S + len(data) / STAGE_BYTES_PER_S)
             parts += 1
         return parts, size
 
-    def _note_large_slot(self, batch: Batch, packed: int) -> None:
+    async def _note_large_slot(self, batch: Batch, packed: int) -> None:
         """Find the slot that the samples underestimated. Trying it pauses its writes, so it is rarely tried again."""
-        databases = used_databases(self._replica.machine.keyspace)
-        size, slot = max((slot_size(databases, s, sys.maxsize, 0)[1], s) for s in range(batch.first, batch.last + 1))
-        self._set_back(self._large_slots, slot, too_large(slot, max(size, packed)), LARGE_RETRY_S)
+        sizes, _ = await exact_sizes(self._replica, range(batch.first, batch.last + 1))
+        slot = max(sizes, key=sizes.__getitem__)
+        self._set_back(self._large_slots, slot, too_large(slot, max(sizes[slot], packed)), LARGE_RETRY_S)
 
     async def _give(self, move: int, parts: int) -> None:
         replica = self._replica

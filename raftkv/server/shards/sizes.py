@@ -5,7 +5,7 @@ A cold value counts as if it were in memory, and is not read.
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import islice, product
 from typing import Any, Final
 
 from raftkv.fast import ColdValue, weigh_key
@@ -34,18 +34,14 @@ def used_databases(keyspace: Keyspace) -> list[Database]:
     return [database for database in keyspace.databases if database.size]
 
 
-def slot_size(
-    databases: list[Database], slot: int, samples: int = KEY_SAMPLES, elements: int = ELEMENT_SAMPLES
-) -> tuple[int, int]:
-    """Return the number of keys in a slot, and their bytes as extrapolated from ``samples`` keys per database and
-    ``elements`` elements per value (0 for all).
-    """
+def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) -> tuple[int, int]:
+    """Return the number of keys in a slot, and their bytes as extrapolated from ``samples`` keys per database."""
     keys = size = 0
     for database in databases:
         if bucket := database.bucket(slot):
             items = list(islice(bucket.items(), samples))
             sampled = sum([weigh_key(key, value, False) for key, value in items]) + KEY_BYTES * len(items)
-            sampled += sum([_measure(value, elements) for _, value in items if type(value) is not bytes])
+            sampled += sum([_measure(value, ELEMENT_SAMPLES) for _, value in items if type(value) is not bytes])
             keys, size = keys + len(bucket), size + sampled * len(bucket) // len(items)
     return keys, size
 
@@ -54,21 +50,24 @@ def _measure(value: Any, elements: int) -> int:
     return resident_bytes(value) if type(value) is ColdValue else value_type_of(value).measure_memory(value, elements)
 
 
-def ram_to_move(keyspace: Keyspace, slots: range) -> tuple[int, int, int]:
-    """Return the RAM that moving ``slots`` takes on the source and on the target, and the largest of the slots.
+async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], int]:
+    """Return the bytes of each slot, and those of the largest value. Other work runs between the steps.
 
-    The target holds all keys twice, staged and installed. Nothing is sampled, because one missed value is too many.
+    Nothing is sampled, because one missed value can exhaust the RAM when it moves.
     """
-    sizes, largest = dict.fromkeys(slots, 0), 0
-    for database in used_databases(keyspace):
-        for slot in slots:
-            for key, value in database.bucket(slot).items():
-                size = len(value) if type(value) is bytes else _measure(value, 0)
-                size += len(key) + (PREFIX_BYTES * len(value) if is_container(value) else 0)
-                sizes[slot], largest = sizes[slot] + KEY_BYTES + size, max(largest, size)
-    for slot in slots if keyspace.extensions else ():
-        sizes[slot] += extension_slot_bytes(keyspace, slot)
-    return VALUE_COPIES * largest, VALUE_COPIES * largest + 2 * sum(sizes.values()), max(sizes, key=sizes.__getitem__)
+    keyspace, largest, work = replica.machine.keyspace, 0, 0
+    sizes = {slot: extension_slot_bytes(keyspace, slot) if keyspace.extensions else 0 for slot in slots}
+    for database, slot in product(used_databases(keyspace), slots):
+        for key in [*(bucket := database.bucket(slot))]:
+            if (value := bucket.get(key)) is None:  # it was deleted meanwhile
+                continue
+            elements = len(value) if type(value) is not bytes and is_container(value) else 0
+            size = len(key) + PREFIX_BYTES * elements + (len(value) if type(value) is bytes else _measure(value, 0))
+            sizes[slot], largest = sizes[slot] + KEY_BYTES + size, max(largest, size)
+            if (work := work + 1 + elements) >= KEYS_PER_STEP:
+                work = 0
+                await replica.sleep(0)
+    return sizes, largest
 
 
 def total_size(keyspace: Keyspace) -> tuple[int, int]:

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards import orders
-from raftkv.server.shards import Add, Cancel, MoveSlots, Rebalance, Remove, mover, spreading
+from raftkv.server.shards import Add, Cancel, MoveSlots, Rebalance, Remove, mover, sizes, spreading
 from raftkv.server.shards.messages import PinLeader
 from raftkv.server.shards.replica import MemberView, Memory
 from raftkv.server.shards.view import ShardView
@@ -296,6 +296,30 @@ class TestFailures:
         world[small].memory = Memory(1, 1, spare=8 << 20)
         world.wait(mover.LARGE_RETRY_S)
         assert world[0].run(["STRLEN", "a"]) == [1_000_000]
+
+    def test_other_work_runs_while_a_slot_of_many_keys_is_measured(self, monkeypatch):
+        monkeypatch.setattr(sizes, "KEYS_PER_STEP", 100)
+        monkeypatch.setattr(mover, "BATCH_KEYS", 64)
+        world, turns, measure = World(shards=2), [0], sizes._measure
+        world[1].run(*(["HSET", f"{{a}}{number}", "f", 1] for number in range(1000)), ["SET", "a", b"x" * 1_000_000])
+        world[0].memory = Memory(1, 1, spare=4 << 20)
+
+        def other_work():
+            world[1].run(["DEL", f"{{a}}{1000 - len(turns)}"])
+            turns.append(0)
+
+        def counted(value, elements):
+            if not elements:
+                turns[-1] += 1
+                if turns[-1] == 1:
+                    world.later(0, other_work)
+            return measure(value, elements)
+
+        monkeypatch.setattr(sizes, "_measure", counted)
+        world.change(MoveSlots(SLOT, SLOT, 0))
+        world.wait(5)
+        assert "MiB of RAM on shard 0" in world.status()["last_error"]
+        assert 0 < max(turns) <= 100
 
     def test_a_shard_that_cannot_reach_shard_0_is_named(self):
         world = World(shards=2)
