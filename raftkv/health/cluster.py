@@ -273,9 +273,11 @@ def _outage(view: Report, members: list[Fields], reports: Sequence[Report], *, c
         return f"{view.node or view.address} is not a member of a cluster yet"
     if up < quorum:
         return f"quorum lost: {up} of {len(voters)} voters up, {quorum} needed"
-    if view.status.get("apply_paused"):
+    if view.status.get("failed_index"):
         waiting = ", ".join(view.status["waiting_for"])
         return "apply is paused after a failed entry" + (f", waiting for {waiting}" if waiting else "")
+    if view.status.get("apply_paused") and (view.is_leader or not confirmed):  # it waits for a snapshot
+        return f"apply is paused on {view.node or view.address}"
     if not leader:
         if waits := [f"{item.node}: {text}" for item in reports if (text := item.status.get("election_waiting"))]:
             return f"no leader: {waits[0]}"

@@ -43,6 +43,7 @@ def _fields(node: Node) -> dict[str, Any]:
         "uptime_s": node.clock.monotonic() - node.started,
         "halted": status.halted,
         "apply_paused": status.apply_paused,
+        "failed_index": status.failed_index,
         "waiting_for": status.waiting_for,
         "repairing": status.repairing,
         "data_loss": node.shards.data_loss,

@@ -19,6 +19,7 @@ from raftkv.health import KINDS, Report, assess, find_problems, most_serious, re
 from tests.unit.cli.test_cluster import group, member
 
 DEAD = member("n4", "learner", connected=0)
+PAUSED = "unavailable: apply is paused"
 FOLLOWING = [member(name, lag=-1) for name in ("n1", "n2", "n3")]
 
 
@@ -44,6 +45,10 @@ def follower(name, status=None, confirmed=False, **fields):
         ([leader(confirmed=False)], "unavailable: leader n1 gets no confirmation"),
         ([follower("n2", leader_id="")], "unavailable: no leader"),
         ([leader(status={"apply_paused": "entry 9", "waiting_for": ["n3"]}, confirmed=False)], "unavailable: apply is"),
+        ([follower("n2", {"apply_paused": "no room"}, confirmed=True)], "degraded: n2 is paused: no room"),
+        ([follower("n2", {"apply_paused": "bug", "failed_index": 9, "waiting_for": []})], f"{PAUSED} after a failed"),
+        ([follower("n2", {"apply_paused": "no room"})], f"{PAUSED} on n2"),
+        ([leader(status={"apply_paused": "diverged", "failed_index": 0})], f"{PAUSED} on n1"),
         ([leader(status={"alarms": ["n2 NOSPACE: 1 MB free"]})], "unavailable: writes that need disk space"),
         ([leader(memory_full=True)], "unavailable: writes that need memory"),
         ([leader(DEAD, status={"incarnation_conflict": "on n4"})], "degraded: n1 reports: on n4"),
