@@ -541,7 +541,7 @@ class RaftNode:
             pending=replica.pending,
             halted=core.halted,
             apply_paused=core.apply_paused,
-            failed_index=replica.apply_recovery.paused_at,
+            failed_index=replica.apply_recovery.failed_index,
             waiting_for=tuple(replica.apply_recovery.waiting_for),
             leader_changes=replica.leader_changes,
             last_term=log.last_term,

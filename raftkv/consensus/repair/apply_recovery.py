@@ -321,15 +321,14 @@ class ApplyRecovery:
         return self._failure is not None and self._failure.aborts == len(self.aborts.positions(self.paused_at))
 
     def _repair_if_possible(self) -> bool:
-        sources = self._applied_by()
+        sources = [peer for peer in self._applied_by() if self._statuses[peer].valid]
         if sources:
             self._rebuild = None
             self._repair.start(sources, self.paused_at, self._core.apply_paused)
         return bool(sources)
 
     def _applied_by(self) -> list[str]:
-        """Return the members that could repair this replica: they are reachable, have a valid state, and have applied
-        enough of the log.
+        """Return the reachable members that have applied enough of the log. Those with a valid state can repair this one.
 
         If this replica has paused at an entry that it cannot apply, a member must have applied that entry. Otherwise
         the member must have reached this replica's applied index.
@@ -340,7 +339,6 @@ class ApplyRecovery:
             for peer in self._core.other_members
             if (status := self._statuses.get(peer)) is not None
             and status.applied >= needed
-            and status.valid
             and self._replication.is_alive(peer)
         ]
 
@@ -466,6 +464,11 @@ class ApplyRecovery:
         self._statuses[peer] = status
         if status.paused and not self._core.apply_paused:
             self._core.wire.send(peer, self._status())
+
+    @property
+    def failed_index(self) -> int:
+        """The index of the entry that this replica cannot apply, or 0."""
+        return 0 if self._makes_room else self.paused_at
 
     @property
     def waiting_for(self) -> list[str]:

@@ -52,7 +52,7 @@ def raft_metrics() -> tuple[Metric, ...]:
         ),
         (
             "apply_paused",
-            "1 while this replica recovers from a failed apply or a diverged state.",
+            "1 while this replica recovers from a failed apply or a diverged state, or has discarded its state for a snapshot.",
             lambda s: bool(s.status.apply_paused),
         ),
         ("halted", "1 when this replica has halted; /health gives the reason.", lambda s: bool(s.status.halted)),
