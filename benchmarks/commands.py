@@ -80,7 +80,9 @@ class Cost(NamedTuple):
     theirs_in_production: float
 
 
-class _OneNode(RaftKV):
+class OneNode(RaftKV):
+    """One node that does not sync its log."""
+
     nodes = 1
     settings: Mapping[str, object] = {"fsync": "no"}
 
@@ -98,7 +100,8 @@ class _Pipeline(NamedTuple):
     commands: int
 
 
-def _pipeline(commands: Iterable[str]) -> _Pipeline:
+def pipeline_of(commands: Iterable[str]) -> _Pipeline:
+    """Encode commands in the notation of :data:`ROWS`."""
     words = [command.replace("@", "app:").encode().split() for command in commands]
     return _Pipeline(encode_commands(words), len(words))
 
@@ -127,14 +130,14 @@ def calls(row: str, size: int) -> Iterator[list[str]]:
         yield row.replace("?", str(rising if "?-*" in row else rng.randrange(size))).split(";")
 
 
-class _Server:
+class Server:
     """A running system and its client."""
 
     def __init__(self, stack: ExitStack, system: LoadedSystem, *, production: bool) -> None:
         self._system = stack.enter_context(system)
         (self._pid,) = system.pids()
         connect = partial(Connection, LOOPBACK, system.port, timeout_s=FILL_WITHIN_S)
-        self._client = client = stack.enter_context(connect())
+        self.client = client = stack.enter_context(connect())
         client.request("SCRIPT", "LOAD", _SCRIPT)
         if production:
             client.request("CONFIG", "SET", "maxmemory", "2gb")
@@ -147,10 +150,10 @@ class _Server:
         """Run pipelines one after another, and return the server's CPU time. Raises BenchError for an error reply."""
         before = exact_cpu_s(self._pid)
         for data, commands in pipelines:
-            self._client.send(data)
-            replies = self._client.receive()
+            self.client.send(data)
+            replies = self.client.receive()
             while split_replies(replies, [commands]) is None:
-                replies += self._client.receive()
+                replies += self.client.receive()
             if error := re.search(rb"\n-(.*)\r", b"\n" + replies):
                 raise BenchError(f"{self._system.name} replied {error[1].decode()}")
         return exact_cpu_s(self._pid) - before
@@ -160,10 +163,10 @@ class _Server:
         self._system.wait_quiet()
 
 
-def _cost(servers: Sequence[_Server], row: str, size: int, turns: int) -> Cost:
+def _cost(servers: Sequence[Server], row: str, size: int, turns: int) -> Cost:
     runs = calls(row, size)
     loads = [
-        [_pipeline(command for run in islice(runs, PIPELINE) for command in run) for _ in range(PIPELINES_PER_TURN)]
+        [pipeline_of(command for run in islice(runs, PIPELINE) for command in run) for _ in range(PIPELINES_PER_TURN)]
         for _ in range(1 + turns)
     ]
     remaining = {server: map(server.cpu_s, loads) for server in servers}
@@ -190,12 +193,12 @@ def _compare(run: Run, rows: Sequence[str]) -> None:
     tools.install_extra_peer("redis-server", "8.8")
     size, costs = run.extent.memory_keys // KEYS_PER_ELEMENT, []
     commands = data_set(size)
-    fill = [*map(_pipeline, iter(lambda: [*islice(commands, _FILL_PIPELINE)], []))]
+    fill = [*map(pipeline_of, iter(lambda: [*islice(commands, _FILL_PIPELINE)], []))]
     with ExitStack() as stack:
         servers = [
-            _Server(stack, kind(run.directory / name), production=name == "production")
+            Server(stack, kind(run.directory / name), production=name == "production")
             for name in ("default", "production")
-            for kind in (_OneNode, _LoggingRedis)
+            for kind in (OneNode, _LoggingRedis)
         ]
         for server in servers:
             server.fill(fill)
