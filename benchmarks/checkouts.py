@@ -1,8 +1,8 @@
 """Server CPU time beside another checkout: ``python -m benchmarks.checkouts --other DIR [WORD ...]``.
 
 It covers the requests that can be rolled back, and plain commands for comparison. Each checkout runs one node with default
-settings and one with ``maxmemory``, without syncing the log. For each row, all four take short turns at the same load
-from one client. Words select the rows that contain them.
+settings and one with ``maxmemory``, without syncing the log. For each row, the two checkouts take short turns at the same
+load from one client. Words select the rows that contain them.
 """
 
 from __future__ import annotations
@@ -107,7 +107,9 @@ def _costs(servers: Sequence[Server], row: Row, turns: int) -> list[Cost]:
     load = [pipeline_of(command for run in islice(runs, row.pipeline) for command in run) for _ in range(KEYS)]
     slowest_s = max(server.cpu_s(load) for server in servers) / len(load)  # this also warms up
     load = [load[at % KEYS] for at in range(max(round(TURN_S / slowest_s), 1))]
-    seconds = alternate({server: partial(server.cpu_s, load) for server in servers}, turns)
+    seconds: dict[Server, list[float]] = {}
+    for pair in servers[:2], servers[2:]:  # among four, only the outer two would get turns in a row, with warm caches
+        seconds |= alternate({server: partial(server.cpu_s, load) for server in pair}, turns)
     return [
         Cost(*(item * 1e6 / (len(load) * row.pipeline) for item in turn))
         for turn in zip(*seconds.values(), strict=True)
