@@ -107,6 +107,7 @@ class GrowthLimit:
         "charges",
         "grown",
         "in_transaction",
+        "indexed_bytes",
         "run",
         "scripts",
         "untracked",
@@ -136,6 +137,8 @@ class GrowthLimit:
         self._depth = 0
         """The current nesting depth of :meth:`run_atomically`."""
         self.in_transaction = False
+        self.indexed_bytes = 0
+        """What a script or transaction without a budget has added to indexes, which cluster version 10 limits."""
         self._last_budget: RequestMemory | None = None
         """That of the last script, for the next one to reuse. Creating one would add a tenth to a short script."""
         self._last_limits: JobLimits | None = None
@@ -174,7 +177,7 @@ class GrowthLimit:
 
     def begin_transaction(self, context: Context) -> None:
         """Count what the following commands add together, until :meth:`end_transaction`."""
-        self.in_transaction = True
+        self.in_transaction, self.indexed_bytes = True, 0
         if context.keyspace.job_limits is not None:
             context.memory = new_budget(context)
 
@@ -329,9 +332,10 @@ class GrowthLimit:
         if memory is None:
             budget = self._last_budget
             if budget is None or context.keyspace.job_limits is not self._last_limits or self.ceiling is None:
-                budget, self._last_limits = new_budget(context), context.keyspace.job_limits
-                self._last_budget = budget if type(budget) is RequestMemory else None
-                context.memory = budget
+                context.memory = self._last_budget = new_budget(context)
+                self._last_limits = context.keyspace.job_limits
+                if meter is None and not self.in_transaction:
+                    self.indexed_bytes = 0
             elif not context.is_undo:
                 budget.renew(self.ceiling - self.grown)
                 context.memory = budget
@@ -414,7 +418,9 @@ class GrowthLimit:
             added = _index_bytes(context, database, keys) - before
         self.grown += added
         if keys:
-            _charge_indexes(context, added)
+            self.indexed_bytes += added
+            if context.memory is not None:
+                context.memory.held += added
         if database.collections is not None:
             database.collections.defer_excess(keys)
         return reply
@@ -489,12 +495,6 @@ def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
         return direct_bytes(key, value), None
     container = database.unshared(key)  # or the command would replace it on some replicas only
     return direct_bytes(key, container), container
-
-
-@versioned
-def _charge_indexes(context: Context, added: int) -> None:
-    if context.memory is not None:
-        context.memory.held += added
 
 
 @versioned

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from raftkv.commands import held_values, request_memory, sorting
 from raftkv.commands.registry import Argv, Context, lookup
-from raftkv.commands.request_memory import RequestMemory
 from raftkv.commands.traits import Growth
 from raftkv.errors import LimitError
 from raftkv.legacy import replaces
@@ -20,13 +19,9 @@ from raftkv.store.value_types.registry import known_type_of
 from raftkv.versions import INDEX_METERING
 
 
-class _Unlimited(RequestMemory):
-    indexed_bytes = 0
-
-
 @replaces(request_memory.new_budget)
-def _new_budget(ctx: Context) -> RequestMemory | None:
-    return _Unlimited(1 << 62, 0, tiers=True) if held_values.held_bytes_max(ctx) else None
+def _no_budget(_ctx: Context) -> None:
+    return None
 
 
 @replaces(engine._library)
@@ -34,18 +29,11 @@ def _library(_version: int) -> list[bytes]:
     return engine._extended_by("version6")
 
 
-@replaces(growth._charge_indexes)
-def _charge_indexes(context: Context, added: int) -> None:
-    if isinstance(context.memory, _Unlimited):
-        context.memory.indexed_bytes += added
-
-
 @replaces(growth.GrowthLimit._count_in_request)
 def _count_in_request(meter: growth.GrowthLimit, context: Context, argv: Argv, kind: Growth | None) -> Reply:
     limit = held_values.held_bytes_max(context) // 2
     if not (
         limit
-        and isinstance(context.memory, _Unlimited)
         and context.version in INDEX_METERING
         and (context.meter is not None or kind is Growth.AMPLIFYING)
         and context.db.collections is not None
@@ -53,7 +41,7 @@ def _count_in_request(meter: growth.GrowthLimit, context: Context, argv: Argv, k
         and lookup(argv).write
     ):
         return meter._count(context, argv, kind)
-    if context.memory.indexed_bytes > limit and takes_space(lookup(argv)):
+    if meter.indexed_bytes > limit and takes_space(lookup(argv)):
         return LimitError(
             f"this script or transaction has added more than {limit} bytes to indexes. Write fewer documents at once",
             code="OOM",

@@ -9,6 +9,7 @@ import pytest
 from chaos.fuzz.calls import Generator
 from raftkv.commands.registry import TABLE, Context
 from raftkv.errors import CommandError, RefusedError
+from raftkv.machine import idempotency
 from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest
 from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.machine.sessions import IDLE_MS
@@ -302,3 +303,17 @@ def test_a_script_whose_text_is_too_long_to_decode_is_rolled_back(result):
     reply = node.write(script(f"redis.call('SET', 'k', 1) local v = ('\\255'):rep(10000) return {result}"))
     assert error_of(reply).startswith("OOM")
     assert node.read("KEYS *") == []
+
+
+@pytest.mark.parametrize("result", TEXTS)
+def test_version_10_keeps_the_same_text_for_a_retry_with_and_without_tiering(monkeypatch, result):
+    monkeypatch.setattr(idempotency, "REPLY_BYTES_MAX", 1000)
+    commands = [to_argv(script(f"local v = ('x'):rep(2000) return {result}"))]
+    group = idempotency.idempotent_group(b"", b"name", b"", commands, database=0, proto=3, window_ms=9, capacity=MIB)
+    kept = []
+    for command_bytes_max in (0, MIB):
+        node = Node()
+        node.apply_group(ceiling_group(0, MIB), version=V10)
+        node.apply_group(jobs_group(JobLimits(False, (), MIB, command_bytes_max)), version=V10)
+        kept.append(node.apply_group(group, version=V10))
+    assert encode(kept[0], 3) == encode(kept[1], 3)

@@ -253,6 +253,7 @@ def test_the_index_limit_applies_to_each_script_and_transaction_alone():
     assert replies[0] == 1
     assert "more than 10000 bytes to indexes" in error_of(replies[-1])
     assert node.write("COPY k59 newest") == 1
+    assert node.apply(*[["EVAL", script, 2, key, b"new10" + key] for key in KEYS], version=V10) == [1] * len(KEYS)
 
 
 @pytest.mark.parametrize(
