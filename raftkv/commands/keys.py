@@ -210,6 +210,7 @@ def _rename_events(write: Write) -> Iterator[Event]:
     events=_rename_events,
     script_cost=costs.fixed(300, per_arg=50),
     growth=Growth.RENAME,
+    adds_data=always,
 )
 def rename(ctx: Context, argv: Argv) -> Reply:
     _require_source(ctx, argv[1])
@@ -231,6 +232,7 @@ def rename(ctx: Context, argv: Argv) -> Reply:
     events=_rename_events,
     script_cost=costs.fixed(300, per_arg=50),
     growth=Growth.RENAME,
+    adds_data=always,
     if_absent=always,
 )
 def renamenx(ctx: Context, argv: Argv) -> Reply:

@@ -415,6 +415,8 @@ class Command:
     """What a script is charged for the command, or None for the default (:mod:`raftkv.commands.costs`)."""
     growth: Growth | None = None
     """How much memory the command can add, for enforcing ``maxmemory``. None means about the size of its arguments."""
+    adds_data: Condition = never
+    """Whether a call can multiply the data although it lacks ``denyoom``. It is refused far above ``maxmemory``."""
 
     increments: Condition = never
     """Whether a call adds to a number at its first key. An eventual database sums concurrent increments."""
@@ -520,6 +522,7 @@ class _Details(TypedDict, total=False):
     events: EventRule | None
     script_cost: Cost | None
     growth: Growth | None
+    adds_data: Condition
     increments: Condition
     if_absent: Condition
     cross_database: Condition

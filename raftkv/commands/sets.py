@@ -20,7 +20,7 @@ from raftkv.commands.random_draws import check_repeated, draw, parse_count, posi
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
-from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write
+from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
 from raftkv.fast import IndexedSet
 from raftkv.protocol.replies import Reply, SetReply
@@ -170,6 +170,7 @@ def _smove_events(write: Write) -> Iterator[Event]:
     events=_smove_events,
     script_cost=costs.fixed(300, per_arg=50),
     syntax="source destination member",
+    adds_data=always,
 )
 def smove(ctx: Context, argv: Argv) -> Reply:
     db, source, target, member = ctx.db, argv[1], argv[2], argv[3]

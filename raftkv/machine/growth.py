@@ -44,9 +44,6 @@ CHARGES_KEPT: Final = 16
 The limit keeps the next check cheap.
 """
 _SHORT_ARGS_MAX: Final = 16
-_GROWING_NAMES: Final = "HEXPIRE HEXPIREAT HGETEX HPEXPIRE HPEXPIREAT RENAME RENAMENX SMOVE XAUTOCLAIM XCLAIM XNACK"
-_GROWING: Final = frozenset(_GROWING_NAMES.split())
-"""These can multiply the data, although they lack Redis' ``denyoom`` flag. XREADGROUP checks that by itself."""
 
 Run: TypeAlias = Callable[[Context, Argv], Reply]
 Evict: TypeAlias = Callable[[Context, int], int]
@@ -72,9 +69,9 @@ def tracked_commands() -> dict[bytes, Growth]:
     }
 
 
-def may_add_data(context: Context, command: Command) -> bool:
+def may_add_data(context: Context, command: Command, argv: Argv) -> bool:
     """Return whether a write can add much. Even the removal of an element copies a collection that a branch shares."""
-    if takes_space(command) or command.name in _GROWING:
+    if takes_space(command) or command.adds_data(argv):
         return True
     if command.group in {"generic", "string", "scripting", "raft"} or not (command.keys[0] or command.key_finder):
         return False
@@ -283,7 +280,7 @@ class GrowthLimit:
                 self._charge_arguments(context, command, argv)
             return reply
         added_before = context.added_bytes
-        if not memory.may_grow and may_add_data(context, command):
+        if not memory.may_grow and may_add_data(context, command, argv):
             check_growth(memory)
         memory.require(size)
         keys = [] if growth is Growth.RENAME else _written_keys(context, argv)

@@ -354,7 +354,7 @@ class Runner:
             return self.refusal
         if context.out_of_memory and takes_space(command):
             return OutOfMemoryError()
-        if context.out_of_memory and command.write and may_add_data(context, command):
+        if context.out_of_memory and command.write and may_add_data(context, command, argv):
             check_growth(context.memory or new_budget(context))
         if command.scope == "data":
             gate = context.keyspace.write_gate

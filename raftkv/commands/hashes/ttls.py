@@ -11,7 +11,7 @@ from raftkv.commands.hashes.access import Hash, deadlines_of, expire, fields_of,
 from raftkv.commands.hashes.options import TIME_OPTIONS, Options, parse_expire, parse_fields, parse_get_or_set
 from raftkv.commands.held_values import charge_pinning
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.traits import Event, ExecutedCommand, Write
+from raftkv.commands.traits import Event, ExecutedCommand, Write, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -81,6 +81,7 @@ def _declare_expire(name: str, time_option: bytes, placeholder: str, summary: st
         script_cost=_write_cost,
         syntax=f"key {placeholder} [NX | XX | GT | LT] {_FIELDS}",
         complexity=_COMPLEXITY,
+        adds_data=always,
     )
     def hexpire(ctx: Context, argv: Argv) -> Reply:
         value = hash_at(ctx, argv[1])
@@ -188,6 +189,13 @@ _declare_ttl("HPEXPIRETIME", b"PXAT", "Like HTTL, but return Unix times in milli
 
 
 # ------------------------------------------------------------------ values together with TTLs
+def _sets_ttl(argv: Argv) -> bool:
+    try:
+        return parse_get_or_set(argv, 0, sets=False).at_ms is not None
+    except CommandError:
+        return False
+
+
 @command(
     "HGETEX",
     arity=-5,
@@ -201,6 +209,7 @@ _declare_ttl("HPEXPIRETIME", b"PXAT", "Like HTTL, but return Unix times in milli
     script_cost=_write_cost,
     syntax=f"key [{_TIMES} | PERSIST] {_FIELDS}",
     complexity=_COMPLEXITY,
+    adds_data=_sets_ttl,
 )
 def hgetex(ctx: Context, argv: Argv) -> Reply:
     value = hash_at(ctx, argv[1])

@@ -32,6 +32,7 @@ from raftkv.commands.streams.args import (
     subcommand_error,
 )
 from raftkv.commands.streams.entries import create_stream, entries_bytes
+from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
@@ -373,6 +374,7 @@ def _parse_ids(args: list[bytes]) -> list[Id]:
     key_flags="RW update",
     events=no_events,
     script_cost=costs.fixed(2500, per_item=100),
+    adds_data=always,
 )
 def xclaim(ctx: Context, argv: Argv) -> Reply:
     stream, group = group_at(ctx, argv[1], argv[2])
@@ -431,6 +433,7 @@ def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
     key_flags="RW delete",
     events=no_events,
     script_cost=costs.fixed(2500, per_item=100),
+    adds_data=always,
 )
 def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     idle_ms = parse_int(argv[4], "Invalid min-idle-time argument for XAUTOCLAIM")

@@ -20,7 +20,7 @@ from raftkv.commands.streams.args import (
     printable_name,
     use_extended_groups,
 )
-from raftkv.commands.traits import ExecutedCommand
+from raftkv.commands.traits import ExecutedCommand, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.stream import Id, Stream
@@ -158,6 +158,7 @@ def _parse_nack(options: Argv) -> tuple[list[Id], int | None, bool]:
     key_flags="RW update",
     events=no_events,
     script_cost=costs.fixed(800, per_arg=200),
+    adds_data=always,
 )
 def xnack(ctx: Context, argv: Argv) -> Reply:
     stream, group = group_at(ctx, argv[1], argv[2])
