@@ -174,7 +174,7 @@ class Branches(Extension):
         return self._role(database)
 
     def shares_values(self, database: int, /) -> bool:
-        return self.in_use_reason(database) is not None
+        return any(database in {header.database, header.parent} for header, _ in self.by_name.values())
 
     def swap_veto(self, database: int, /) -> str | None:
         return self._role(database)

@@ -5,7 +5,7 @@ allocates, and a LimitError rolls the request back. Memory is either *held* unti
 while one command runs:
 
 ========  ==============================================================================================
-held      new data and index entries, the undo log, Lua's heap, messages, and the replies of a transaction
+held      new data and index entries, copies of shared values, the undo log, Lua's heap, messages and replies
 required  the elements that a command reads or sorts at once, and the values that it needs from the tier
 ========  ==============================================================================================
 
@@ -25,7 +25,7 @@ from raftkv.rules import versioned
 from raftkv.scripting.values import measure
 from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN, SPILL_COPIES
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.sizes import direct_bytes, is_container
+from raftkv.store.sizes import direct_bytes, is_container, total_bytes
 from raftkv.store.value_types.registry import value_type_of
 
 ELEMENT_BYTES: Final = 56
@@ -50,10 +50,45 @@ class _Written(NamedTuple):
     length_max: int = -1
 
 
+class Copies:
+    """Counts the values that a request edits where branches share them, because an edit may copy its value first.
+
+    Replicas differ in what they really share, so each value counts once. Measuring takes linear time, and edits in one
+    database copy the data at most once. So those in the ``first`` are measured only if another one follows.
+    """
+
+    __slots__ = ("_edited", "first")
+
+    def __init__(self, first: Database | None) -> None:
+        self.first = first
+        """None once every edit is measured."""
+        self._edited: dict[tuple[Database, bytes], None] = {}
+
+    def add(self, memory: RequestMemory, database: Database, keys: Iterable[bytes]) -> None:
+        """Call this before ``keys`` are edited. Raises LimitError."""
+        if database is not self.first:
+            self._measure_first(memory)
+        for key in keys:
+            if self.first is None and (database, key) not in self._edited:
+                memory.hold(_copy_bytes(database, key))
+            self._edited[database, key] = None
+
+    def share_again(self, memory: RequestMemory) -> None:
+        """Call this before a branch is created or merged, after which another edit copies again. Raises LimitError."""
+        self._measure_first(memory)
+        self._edited.clear()
+
+    def _measure_first(self, memory: RequestMemory) -> None:
+        if self.first is not None:
+            self.first = None
+            for key_ref in self._edited:
+                memory.hold(_copy_bytes(*key_ref))
+
+
 class RequestMemory:
     """The budget of one request: the ``spare`` RAM of the smallest member, plus what is ``free`` under ``maxmemory``."""
 
-    __slots__ = ("held", "limit", "may_grow", "room", "spare", "tiers", "written")
+    __slots__ = ("copies", "held", "limit", "may_grow", "room", "spare", "tiers", "written")
 
     def __init__(self, spare: int, free: int, tiers: bool) -> None:
         self.spare, self.tiers = spare, tiers
@@ -66,6 +101,7 @@ class RequestMemory:
 
     def renew(self, free: int) -> None:
         """Begin another request. :attr:`written` must be empty."""
+        self.copies: Copies | None = None
         self.may_grow = free >= 0 or -free <= self.spare // 2
         """False once data above ``maxmemory`` has taken half of the spare RAM."""
         if self.tiers:  # the tier keeps the memory full
@@ -103,6 +139,16 @@ class RequestMemory:
                     return self._refusal()
                 self.held = held
         return None
+
+    def before_copies(self, database: Database, keys: Iterable[bytes], *, is_declared: bool = True) -> None:
+        """Count keys that are about to be edited where branches share values. Raises LimitError.
+
+        In its first database, a script counts by the keys that it declares, so that its commands may run in C.
+        """
+        if self.copies is None:
+            self.copies = Copies(database if is_declared else None)
+        if is_declared or database is not self.copies.first:
+            self.copies.add(self, database, keys)
 
     def before_write(self, database: Database, key: bytes) -> None:
         """Give up the refund for a value that has been flushed or renamed, because it is still in memory."""
@@ -180,6 +226,11 @@ def check_definitions(ctx: Request, kind: str, size: Callable[[], int]) -> None:
             "was changed. Remove some, or give the nodes more RAM",
             code="OOM",
         )
+
+
+def _copy_bytes(database: Database, key: bytes) -> int:
+    value = database.stored(key)
+    return total_bytes(key, database.raw(key)) if is_container(value) else direct_bytes(key, value)
 
 
 def _may_spill(key: bytes, value: Any) -> bool:

@@ -73,9 +73,26 @@ def may_add_data(context: Context, command: Command, argv: Argv) -> bool:
     """Return whether a write can add much. Even the removal of an element copies a collection that a branch shares."""
     if takes_space(command) or command.adds_data(argv):
         return True
-    if command.group in {"generic", "string", "scripting", "raft"} or not (command.keys[0] or command.key_finder):
-        return False
-    return any(extension.shares_values(context.db_index) for extension in context.keyspace.extensions.values())
+    return command.group != "string" and bool(_shared_keys(context, command, argv))
+
+
+def charge_copies(context: Context, memory: RequestMemory, argv: Argv) -> None:
+    """Charge a script or transaction for the shared values that a command may copy. Raises CommandError."""
+    command = lookup(argv)
+    if command.group == "branches" and takes_space(command) and memory.copies is not None:
+        memory.copies.share_again(memory)
+    elif keys := _shared_keys(context, command, argv):
+        memory.before_copies(context.db, keys, is_declared=not context.in_script)
+
+
+def _shared_keys(context: Context, command: Command, argv: Argv) -> list[bytes]:
+    """Return the keys whose values a command may have to copy, because its database is a branch or has one."""
+    if not command.write or command.group in {"scripting", "raft"} or not context.shares_values:
+        return []
+    try:
+        return command.values_read(argv)
+    except CommandError:
+        return []
 
 
 class GrowthLimit:

@@ -24,7 +24,7 @@ from raftkv.fast import decode_scalars, parse, total_length
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
-from raftkv.machine.growth import GrowthLimit, may_add_data
+from raftkv.machine.growth import GrowthLimit, charge_copies, may_add_data
 from raftkv.machine.results import (
     ERROR_LENGTH_MAX,
     NOT_RUN,
@@ -330,6 +330,8 @@ class Runner:
                 keyspace.reads_only = argv[0] in self._reads or (
                     argv[0] not in self._direct and "readonly" in lookup(argv).flags
                 )
+                if (memory := context.memory) is not None and (keyspace.sharing_databases or memory.copies):
+                    charge_copies(context, memory, argv)
             if (limits := keyspace.job_limits) is not None and limits.command_bytes_max and len(argv) > 3:
                 admit_values(context, argv)
             if found is None:
@@ -370,6 +372,8 @@ class Runner:
         """
         if not (self._accepts_writes and self.stepper is None and SCALAR_COMMANDS.issuperset(map(_NAME, commands))):
             return []
+        if context.memory is not None and context.keyspace.sharing_databases and context.shares_values:
+            return []  # the fast path does not count copies
         database = context.keyspace.databases[context.db_index]
         return decode_scalars(database.run(raw, 0, len(commands), 2, writes=True)[3])
 
