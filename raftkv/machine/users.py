@@ -9,13 +9,13 @@ password enters the log. The command takes effect only if the users are still at
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
+from itertools import starmap
 from typing import Final
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from raftkv.access.users import User
+from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import check_definitions
 from raftkv.errors import CommandError, InvariantError
@@ -27,7 +27,10 @@ from raftkv.store.keyspace import Keyspace
 
 USERS: Final = b"USERS"
 _EDIT_BYTES: Final = 8192
-"""A user may always grow by this much, so that a lack of RAM never keeps rights from being revoked."""
+"""An existing user may grow by this much until all take twice their share, because revoking a right adds a rule."""
+_HASH_BYTES: Final = 128
+_PASSWORDS_MIN: Final = 2
+"""Each user counts with this many hashes of that size, so that a rotation adds nothing."""
 
 
 class UserTable(msgspec.Struct, frozen=True, array_like=True):
@@ -61,10 +64,13 @@ def change_group(seen: UserTable, actor: str, users: Mapping[str, User]) -> Grou
     return control_group(USERS, b"%d" % seen.revision, actor.encode(), encode_msgpack(changes))
 
 
-def _size(users: dict[str, User]) -> int:
-    """Estimate the memory of the users, with their compiled rules and the copies that a change makes."""
-    patterns = sum(len(item.keys) + len(item.channels) for user in users.values() for item in user.selectors)
-    return 8 * len(encode_msgpack(users)) + 2000 * patterns
+def _size(name: str, user: User | None) -> int:
+    """Estimate the memory of a user, with its compiled rules and the copies that a change makes."""
+    if user is None:
+        return 0
+    size = len(encode_msgpack((name, user.selectors))) + _HASH_BYTES * max(_PASSWORDS_MIN - len(user.passwords), 0)
+    size += sum([max(len(item), _HASH_BYTES) for item in user.passwords])
+    return 8 * size + 2000 * sum([len(item.keys) + len(item.channels) for item in user.selectors])
 
 
 class Users:
@@ -86,8 +92,10 @@ class Users:
         if revision != b"%d" % self.table.revision or self.is_copy():
             return 0
         users = {name: user for name, user in {**self.table.users, **changes}.items() if user is not None}
-        if not changes.keys() <= self.table.users.keys() or _size(users) > _size(self.table.users) + _EDIT_BYTES:
-            check_definitions(context, "users", partial(_size, users))
+        old = {DEFAULT_NAME: DEFAULT, **self.table.users}
+        if (added := sum([_size(name, user) - _size(name, old.get(name)) for name, user in changes.items()])) > 0:
+            shares = 2 if added <= _EDIT_BYTES and changes.keys() <= old.keys() else 1
+            check_definitions(context, "users", lambda: sum(starmap(_size, users.items())) // shares)
         self._install(UserTable(self.table.revision + 1, users))
         return context.index
 

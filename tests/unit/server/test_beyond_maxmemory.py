@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import secrets
 
 import pytest
 
-from raftkv.access.users import User
+from raftkv.access.rules import apply_rules
+from raftkv.access.users import DEFAULT, User
 from raftkv.errors import CommandError
 from raftkv.machine.users import change_group
 from raftkv.versions import LATEST, V10
@@ -126,3 +128,34 @@ def test_users_have_a_share_but_can_always_be_disabled():
     node.budget.peer_spare_bytes = SPARE // 10
     assert change("first", enabled=False) == node.machine.index
     assert [*node.machine.users.table.users] == ["first"]
+
+
+def set_user(node, name, rules):
+    table = node.machine.users.table
+    user = apply_rules(
+        {"default": DEFAULT, **table.users}.get(name, User()), rules.encode().split(), secrets.token_bytes
+    )
+    return node.lead(change_group(table, "", {**table.users, name: user}))[0] == node.machine.index
+
+
+def token(number):
+    return f"{number:064}"
+
+
+def test_small_edits_of_users_add_up_to_a_limit():
+    node = Pair().leader
+    assert set_user(node, "app", f"on >{token(0)} +@all")
+    accepted = [set_user(node, "app", f"~a{number} ~b{number}") for number in range(200)]
+    assert SPARE // 4 < 4000 * accepted.index(False) < SPARE // 2
+    assert not set_user(node, "other", "on")
+
+
+def test_passwords_can_be_rotated_and_users_removed_however_little_ram_is_left():
+    node = Pair().leader
+    assert set_user(node, "app", f"on >{token(0)} +@all " + " ".join(numbered("~#", 100)))
+    node.budget.peer_spare_bytes = SPARE // 100
+    for rules in f">{token(1)}", f"<{token(0)}", ">secret", f">{token(2)} <{token(1)}", "-@all", "off":
+        assert set_user(node, "app", rules), rules
+    assert not set_user(node, "app", f">{token(3)}")
+    assert set_user(node, "default", "off")
+    assert node.lead(change_group(node.machine.users.table, "", {}))[0] == node.machine.index
