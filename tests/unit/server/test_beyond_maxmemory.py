@@ -7,7 +7,10 @@ import secrets
 
 import pytest
 
+import raftkv.server.commands  # noqa: F401 -- ACL rules may name SELECT
+from raftkv.access.permissions import rights_of
 from raftkv.access.rules import apply_rules
+from raftkv.access.scripts import wrap_script
 from raftkv.access.users import DEFAULT, User
 from raftkv.errors import CommandError
 from raftkv.machine.users import change_group
@@ -159,3 +162,32 @@ def test_passwords_can_be_rotated_and_users_removed_however_little_ram_is_left()
     assert not set_user(node, "app", f">{token(3)}")
     assert set_user(node, "default", "off")
     assert node.lead(change_group(node.machine.users.table, "", {}))[0] == node.machine.index
+
+
+FAR_ABOVE = numbered(WRITES["script that deletes first"])
+RESTRICTED = {
+    "denyoom": (FAR_ABOVE, "redis.pcall('SADD', 'set', 'new')"),
+    "adds_data": (FAR_ABOVE, "redis.pcall('RENAME', 'set', 'stream')"),
+    "pending entries": (FAR_ABOVE, "redis.pcall('XREADGROUP', 'GROUP', 'g0', 'c', 'STREAMS', 'stream', '>')"),
+    "long status": ([], "return {ok = ('x'):rep(500000)}"),
+    "definitions": ([], "for n = 1, 60 do redis.pcall('JSON.INDEX', 'ADD', n, '$' .. ('.a'):rep(200)) end"),
+    "copies": (
+        [f"SADD set {LONG * 5}", *numbered("BRANCH.CREATE b#", 15)],
+        "for n = 1, 15 do redis.call('SELECT', n) redis.pcall('SREM', 'set', 1) end",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", RESTRICTED)
+def test_a_restricted_user_meets_the_same_limits_after_its_permissions(name):
+    pair, (setup, code) = Pair(), RESTRICTED[name]
+    for line in setup:
+        pair.run(line)
+
+    def as_user(rules):
+        rights = rights_of(apply_rules(User(), rules.split(), secrets.token_bytes).selectors)
+        return wrap_script([b"EVAL", b"redis.call('SREM', 'set', 0) " + code.encode(), b"1", b"set"], rights, b"app")
+
+    pair.check_refused(as_user(b"+@all -flushall ~*" if name == "definitions" else b"+@all ~set ~stream"))
+    assert pair.leader.read("SISMEMBER set 0") == 1
+    assert "can't run this command" in str(*pair.run(as_user(b"+eval ~set")))
