@@ -23,7 +23,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.rules import versioned
 from raftkv.scripting.values import measure
-from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN, SPILL_COPIES
+from raftkv.store.cold import KEY_BYTES_MAX, SPILL_BYTES_MIN, spill_bytes_max
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import direct_bytes, is_container, total_bytes
 from raftkv.store.value_types.registry import value_type_of
@@ -176,7 +176,7 @@ class RequestMemory:
             size += added
         else:
             self.held += added
-        held = 0 if spills and size <= min(self.limit // SPILL_COPIES, RECORD_BYTES_MAX) else size
+        held = 0 if spills and size <= spill_bytes_max(self.limit) else size
         self.held += held
         if size:
             self.written[database, key] = _Written(size, held, len(value), max(len(value), length_max))

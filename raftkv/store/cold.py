@@ -96,6 +96,15 @@ def can_spill(key: bytes, value: Any) -> bool:
     return value_type is not None and len(value) <= value_type.spill_length_max and len(key) <= KEY_BYTES_MAX
 
 
+def spill_bytes_max(spare_bytes: int, store: ColdStore | None = None) -> int:
+    """Return the size above which a value is pinned, because moving it would exhaust the spare RAM.
+
+    A node that gives its ``store`` allows at least a quarter of its RAM for that. Apply must not, because nodes differ.
+    """
+    room = spare_bytes if store is None else max(spare_bytes, 2 * store.request_bytes_max)
+    return min(room // SPILL_COPIES, RECORD_BYTES_MAX)
+
+
 def pack(key: bytes, value: Any) -> Packed | None:
     """Pack a value for the store, or return None if it has to stay in memory."""
     if not can_spill(key, value):

@@ -21,7 +21,7 @@ from raftkv.server.telemetry import Logger, read_process_usage
 from raftkv.server.tier.loading import load_back
 from raftkv.server.tier.prefetcher import Prefetcher
 from raftkv.server.tier.threads import ReaderThreads
-from raftkv.store.cold import BATCH_BYTES, SPILL_COPIES, ColdStore, Placement
+from raftkv.store.cold import BATCH_BYTES, ColdStore, Placement, spill_bytes_max
 from raftkv.store.spilling import Spiller
 from raftkv.util.setting_types import MIB
 
@@ -170,8 +170,8 @@ class TierService:
         if self._spiller is None or self._spiller.store is not store:
             self._spiller = Spiller(store)
         # Pinned, a value that is too large to move stops growing at maxmemory. Beyond that, as in a replay, it must move.
-        room = sys.maxsize if budget.pinned > budget.tier_limit else max(budget.spare_bytes, budget.available // 4)
-        self._spiller.value_bytes_max = room // SPILL_COPIES
+        room = sys.maxsize if budget.pinned > budget.tier_limit else budget.spare_bytes
+        self._spiller.value_bytes_max = spill_bytes_max(room, store)
         may_write = not (self._is_stalled or budget.is_disk_full)  # if not, reads must still not fill the memory
         try:
             while wanted > 0 and (freed := self._spiller.spill(budget.usages.values(), wanted, may_write=may_write)):
