@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 Argv: TypeAlias = list[bytes]
 Scope: TypeAlias = Literal["data", "server"]
 """Where a command runs: ``data`` on the keyspace (in apply or as a read), ``server`` on the node that received it."""
+_ENCODED_BYTES: Final = 40
+"""A short element in an encoded reply, and again in the client's buffer."""
 
 
 class CommandRunner(Protocol):
@@ -251,14 +253,14 @@ class Context(msgspec.Struct, eq=False):
     def require_elements(self, count: int, each: int = ELEMENT_BYTES) -> None:
         """Like :meth:`require_memory`, for ``count`` elements that a command unpacks from a collection."""
         if count > UNCHECKED_ELEMENTS_MAX:
-            self.require_memory(count * each)
+            self.require_memory(count * (each + _ENCODED_BYTES))
 
     def take_elements(self, count: int, each: int = ELEMENT_BYTES) -> None:
         """Like :meth:`require_elements`, for elements that the command removes, and that an undo log would keep."""
         if self.memory is not None:
             self.memory.hold(count * each)
-        elif count > UNCHECKED_ELEMENTS_MAX:
-            self.require_memory(count * each)
+        else:
+            self.require_elements(count, each)
 
     def hold_memory(self, size: int) -> None:
         """Count bytes that stay in memory until the open savepoint ends, if there is one. Raises LimitError."""

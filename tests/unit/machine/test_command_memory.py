@@ -16,6 +16,7 @@ from raftkv.commands import geo, lists, registry
 from raftkv.commands.zsets import ranges
 from raftkv.errors import CommandError
 from raftkv.machine.memory import ceiling_group, jobs_group
+from raftkv.protocol.encoder import encode
 from raftkv.store.index_builds import finish_builds
 from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.footer import with_footer
@@ -86,6 +87,18 @@ def test_a_command_on_a_large_value_fits_or_is_refused(monkeypatch, data):
         if peak > (max(PEAK_MAX, data_bytes) if call in COPIES else PEAK_MAX):
             too_large[call] = peak
     assert not too_large
+
+
+@pytest.mark.parametrize("call", ["LRANGE l 1 {}", "LPOP l {}"])
+def test_the_elements_of_a_reply_leave_room_for_its_encoding(call):
+    node, budget, accepted = Node(["RPUSH", "l", *(f"{number:010}" for number in range(70_000))]), 2_000_000, 0
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, budget)))
+    for count in (20_000, 35_000):
+        reply, peak = peak_of(node, call.format(count))
+        if not isinstance(reply, CommandError):
+            assert peak + 2 * len(encode(reply, 2)) < budget  # the client's buffer gets a copy
+            accepted += 1
+    assert accepted
 
 
 def compressed_zeros(repeats):
