@@ -126,10 +126,11 @@ static int unseal_into(char *rows, Py_ssize_t live, char *data, const char *limi
 
 PyObject *unseal_entries(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *rows, *data, *pair = NULL;
-    const char *sealed;
+    PyObject *block, *entries, *rows, *data, *pair = NULL;
+    char *sealed;
     Py_ssize_t size, rows_bytes, data_bytes;
-    if (!PyArg_ParseTuple(args, "y#nn", &sealed, &size, &rows_bytes, &data_bytes))
+    if (!PyArg_ParseTuple(args, "O!nn", &PyTuple_Type, &block, &rows_bytes, &data_bytes) ||
+        !(entries = PyTuple_GetItem(block, PyTuple_GET_SIZE(block) - 1)) || PyBytes_AsStringAndSize(entries, &sealed, &size))
         return NULL;
     if (size < SEALED_HEAD_BYTES || rows_bytes < HEAD_BYTES || (rows_bytes - HEAD_BYTES) % ROW_BYTES || data_bytes < 0)
         return PyErr_Format(PyExc_ValueError, "these are not the sizes of a block");

@@ -4,6 +4,8 @@ smaller. The form is never stored or sent.
 
 from __future__ import annotations
 
+from typing import Any
+
 
 def seal_entries(rows: bytearray, data: bytearray, /) -> bytes | None:
     """Return a block's ``rows`` and ``data`` as one string, which starts like ``rows`` up to the end of the oldest ID.
@@ -12,6 +14,10 @@ def seal_entries(rows: bytearray, data: bytearray, /) -> bytes | None:
     return b"".join((rows, data))
 
 
-def unseal_entries(sealed: bytes, rows_bytes: int, data_bytes: int, /) -> tuple[bytearray, bytearray]:
-    """Return the arguments of :func:`seal_entries`, given its result and their sizes."""
+def unseal_entries(block: tuple[Any, ...], rows_bytes: int, data_bytes: int, /) -> tuple[bytearray, bytearray]:
+    """Return the arguments of :func:`seal_entries`, given a tuple that ends with its result, and their sizes.
+
+    C reads that result without changing its reference count, so a forked child does not copy its pages.
+    """
+    sealed = block[-1]
     return bytearray(sealed[:rows_bytes]), bytearray(sealed[rows_bytes : rows_bytes + data_bytes])

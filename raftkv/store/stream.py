@@ -284,7 +284,7 @@ class SealedBlock(NamedTuple):
     def opened(self) -> Block:
         """Return the block in the form that can be read and changed."""
         rows_bytes = _HEAD.size + self.live * _ROW.size
-        return Block(self.first, self.fields, *unseal_entries(self.entries, rows_bytes, self.size - rows_bytes))
+        return Block(self.first, self.fields, *unseal_entries(self, rows_bytes, self.size - rows_bytes))
 
     def readable(self) -> Block:
         """Like :meth:`opened`, but the result is shared and must not be changed."""

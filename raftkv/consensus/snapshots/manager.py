@@ -150,7 +150,11 @@ class Snapshots:
         error = self.error
         if isinstance(error, BadValuesError):
             return error.message
-        return error.strerror or str(error) if error is not None else "the snapshot writer process exited"
+        return (
+            error.strerror or str(error)
+            if error is not None
+            else "the snapshot writer process exited or was killed, as when RAM runs out"
+        )
 
     def open_newest(self) -> OpenSnapshot | None:
         """Open the newest snapshot. Return None if there is none or its file has been deleted."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from contextlib import ExitStack, suppress
 from itertools import chain, count
 from random import Random
@@ -219,9 +220,9 @@ def test_a_follower_with_full_tables_installs_a_snapshot(make_target, monkeypatc
         report(target, "the snapshot", RAM_BYTES_MIN)
 
 
-def in_a_loop(call):
-    script = f"for at = ARGV[1], ARGV[1] + 4999 do redis.call({call}) end"
-    return lambda number: ["EVAL", script, 1, "large", 5000 * number + 1]
+def samples(number):
+    times = array("q", range(50_000 * number, 50_000 * (number + 1))).tobytes()
+    return ["TS.LOADCHUNK", "large", times, bytes(len(times))] if number else ["TS.CREATE", "large"]
 
 
 GROWING = {
@@ -231,8 +232,8 @@ GROWING = {
     "set": lambda number: ["SADD", "large", *range(10_000 * number, 10_000 * (number + 1))],
     "hash": lambda number: ["HSET", "large", *range(10_000 * number, 10_000 * (number + 1))],
     "sorted set": lambda number: ["ZADD", "large", *range(10_000 * number, 10_000 * (number + 1))],
-    "stream": in_a_loop("'XADD', KEYS[1], '*', 'f', 'v'"),
-    "time series": in_a_loop("'TS.ADD', KEYS[1], at, 1"),
+    "stream": lambda _: ["EVAL", "for _ = 1, 5000 do redis.call('XADD', KEYS[1], '*', 'f', 'v') end", 1, "large"],
+    "time series": samples,
     "document": lambda number: (
         ["JSON.ARRAPPEND", "large", "$", *['{"a":[1000,"bc"]}'] * 1000] if number else ["JSON.SET", "large", "$", "[]"]
     ),

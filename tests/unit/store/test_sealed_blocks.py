@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import re
 import tracemalloc
 from contextlib import suppress
 from itertools import count
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -16,6 +19,7 @@ from raftkv.store.dump import dump
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.stream import ID_MAX, ID_MIN, Block, SealedBlock, Stream, id_of
 from raftkv.store.value_types.streams import STREAM
+from raftkv.util import forked
 from tests.repetition import in_soak, scaled
 
 needs_c = pytest.mark.skipif(FORM != "c", reason="only the C version encodes blocks")
@@ -113,7 +117,7 @@ def test_a_damaged_block_is_not_sealed_or_comes_back_as_it_was(pair):
             for flipped in 1, 0x10, 0x80:
                 part[at] ^= flipped
                 if (sealed := seal(block.rows, block.data)) is not None:
-                    assert unseal(sealed, len(block.rows), len(block.data)) == (block.rows, block.data)
+                    assert unseal((sealed,), len(block.rows), len(block.data)) == (block.rows, block.data)
                 part[at] ^= flipped
 
 
@@ -124,9 +128,12 @@ def test_unsealing_checks_its_arguments():
     wrong = [(sealed[:size], rows, data) for size in range(len(sealed))]
     wrong += [(sealed, size, data) for size in range(-1, rows + 50) if size != rows]
     wrong += [(sealed, rows, size) for size in range(-1, data + 50) if size != data]
-    for args in [*wrong, (sealed[:44] + b"\xff" * 99, rows, data)]:
+    for entries, *sizes in [*wrong, (sealed[:44] + b"\xff" * 99, rows, data)]:
         with pytest.raises(ValueError, match="block"):
-            unseal_entries(*args)
+            unseal_entries((entries,), *sizes)
+    for wrong_block in (), (None,), sealed:
+        with pytest.raises((IndexError, TypeError)):
+            unseal_entries(wrong_block, rows, data)
 
 
 @needs_c
@@ -136,9 +143,26 @@ def test_sealing_and_unsealing_survive_a_failed_allocation(allocation_hooks):
         with suppress(MemoryError):
             allocation_hooks.set_nomemory(allowed, allowed + 1)
             try:
-                result = unseal_entries(seal_entries(rows, data), len(rows), len(data))
+                result = unseal_entries((seal_entries(rows, data),), len(rows), len(data))
             finally:
                 allocation_hooks.remove_mem_hooks()
             break
     assert allowed > 3
     assert result == (rows, data)
+
+
+@needs_c
+def test_a_forked_child_reads_a_stream_without_copying_its_pages():
+    stream = Stream()
+    for number in range(40_000):
+        stream.append(id_of(number + 1, 0), [b"f", bytes(500)])
+
+    def private_bytes():
+        return 1024 * int(re.search(r"Private_Dirty: +(\d+)", Path("/proc/self/smaps_rollup").read_text())[1])
+
+    def read():
+        before = private_bytes()
+        size = sum(map(len, stream.split()))
+        assert private_bytes() - before < size // 3
+
+    assert os.waitpid(forked.start("reading", read), 0)[1] == 0
