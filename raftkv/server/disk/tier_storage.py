@@ -16,7 +16,7 @@ from raftkv.machine.tier import FixedTier
 from raftkv.server.disk.failure import exit_at_once, exit_for_damaged_tier
 from raftkv.server.disk.tier_sharing import share_with_children
 from raftkv.server.memory import HeapTrimmer, effective_settings, memory_available, tier_limit
-from raftkv.server.telemetry import read_process_usage
+from raftkv.server.telemetry import read_resident_bytes
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.util.callbacks import ignore
@@ -48,7 +48,7 @@ class TierStorage:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.available = memory_available()
-        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
+        self._trimmer = HeapTrimmer(read_resident_bytes)
         self.store: ColdStore | None = None
         self.engine: RocksEngine | None = None
         self.live_bytes: Callable[[], int] = int

@@ -48,7 +48,7 @@ from raftkv.server.reads import Readers, ReplyPacer
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
 from raftkv.server.shards import Memory, ShardService
-from raftkv.server.telemetry import Progress, read_process_usage
+from raftkv.server.telemetry import Progress, read_resident_bytes
 from raftkv.server.tier import TierService, TierSwitch
 from raftkv.server.tracking import Tracking
 from raftkv.server.vectors import VectorIndexer
@@ -127,7 +127,7 @@ class RaftGroup(Component):
         submit, rng = self.forwarder.submit, Random()  # noqa: S311 -- for SRANDMEMBER and eviction samples
         raft.replica.reads.after_input = self.input_round.call_soon
         release_free_memory()  # what loading the snapshot has left, because the log may hold the largest requests
-        self._trimmer, self._entry_trimmer = (HeapTrimmer(lambda: read_process_usage().rss_bytes) for _ in range(2))
+        self._trimmer, self._entry_trimmer = (HeapTrimmer(read_resident_bytes) for _ in range(2))
         self._entry_trimmer.check(0, 0)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, disk.tier.available, rng)
         self.tier = TierService(disk.tier, self.memory, machine, clock.monotonic, log)
@@ -342,13 +342,13 @@ class RaftGroup(Component):
     def _share_spare_ram(self) -> None:
         """Measure the process, and size the local tables that clients can fill outside ``maxmemory``."""
         self._trim_heap()
-        self.memory.resident_bytes = read_process_usage().rss_bytes
+        self.memory.resident_bytes = read_resident_bytes()
         self._process.clients.tracking_bytes_max = share = table_share(self.memory.spare_bytes)
         self.pubsub.limit_memory(share, self.raft.links.unsent_bytes)
 
     def _lacks_memory(self) -> bool:
         """Measure afresh, because an incoming snapshot fills the RAM between two steps."""
-        return read_process_usage().rss_bytes > self.memory.available * 7 // 8
+        return read_resident_bytes() > self.memory.available * 7 // 8
 
     def _memory_use(self) -> Memory:
         memory = self.memory

@@ -12,7 +12,7 @@ from raftkv.config import Settings
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.memory import CLIENTS_SHARE
 from raftkv.server.runtime import Component
-from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment, read_process_usage
+from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment, read_resident_bytes
 from raftkv.util.clock import Clock
 from raftkv.util.setting_types import MemoryLimit
 from raftkv.util.system_memory import memory_available
@@ -103,7 +103,7 @@ class ClientSupervisor(Component):
         memory, setting, available = self._clients.memory, self._settings.maxmemory_clients, self._available
         if setting == "auto":  # one client may use its own limits in full, for as long as the others still fit
             limit = available // CLIENTS_SHARE
-            memory.set_limit(limit, lambda: read_process_usage().rss_bytes + limit <= available)
+            memory.set_limit(limit, lambda: read_resident_bytes() + limit <= available)
         else:
             memory.set_limit(MemoryLimit.in_bytes(setting, available) or math.inf, lambda: False)
 

@@ -13,7 +13,13 @@ from raftkv.server.telemetry.history import EventKind, History
 from raftkv.server.telemetry.internal_errors import Where
 from raftkv.server.telemetry.log_file import LogFile
 from raftkv.server.telemetry.logs import Logger, get_logger
-from raftkv.server.telemetry.process import ProcessUsage, clients_possible, human_bytes, read_process_usage
+from raftkv.server.telemetry.process import (
+    ProcessUsage,
+    clients_possible,
+    human_bytes,
+    read_process_usage,
+    read_resident_bytes,
+)
 from raftkv.server.telemetry.progress import AbandonedError, Progress, report_progress
 from raftkv.server.telemetry.slowlog import Slowlog, redacted
 from raftkv.server.telemetry.timing import TimedFiles
@@ -40,6 +46,7 @@ __all__ = [
     "get_logger",
     "human_bytes",
     "read_process_usage",
+    "read_resident_bytes",
     "redacted",
     "report_progress",
 ]

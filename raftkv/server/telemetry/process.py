@@ -51,6 +51,14 @@ def _field_kib(lines: str, name: str) -> int:
     return 0
 
 
+def read_resident_bytes() -> int:
+    """Return :attr:`ProcessUsage.rss_bytes` alone, which is cheap enough to ask many times a second."""
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    except OSError:
+        return 0
+
+
 def read_process_usage(proc: Path = Path("/proc")) -> ProcessUsage:
     """Read the current usage. Without /proc, the memory figures are 0 (unknown) and the rest is still valid."""
     try:

@@ -17,7 +17,7 @@ from typing import Final
 from raftkv.machine.machine import StateMachine
 from raftkv.server.disk import STALL_RETRY_S, TierStorage
 from raftkv.server.memory import HeapTrimmer, MemoryBudget
-from raftkv.server.telemetry import Logger, read_process_usage
+from raftkv.server.telemetry import Logger, read_resident_bytes
 from raftkv.server.tier.loading import load_back
 from raftkv.server.tier.prefetcher import Prefetcher
 from raftkv.server.tier.threads import ReaderThreads
@@ -89,7 +89,7 @@ class TierService:
         """The bytes above the limit that were left for later turns; None means the whole excess."""
         self._is_stalled = False
         self._write_stalls = self._write_errors = 0
-        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
+        self._trimmer = HeapTrimmer(read_resident_bytes)
         self._keep_until = 0.0
         self._next_turn: asyncio.Handle | None = None
         self._loading: asyncio.Task[None] | None = None

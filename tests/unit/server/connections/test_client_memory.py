@@ -35,7 +35,7 @@ def in_loop(test):
 def usage(monkeypatch):
     found = Mock(rss_bytes=0)
     monkeypatch.setattr(client_supervisor, "memory_available", lambda: RAM)
-    monkeypatch.setattr(client_supervisor, "read_process_usage", lambda: found)
+    monkeypatch.setattr(client_supervisor, "read_resident_bytes", lambda: found.rss_bytes)
     return found
 
 
