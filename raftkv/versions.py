@@ -114,6 +114,8 @@ REQUEST_BUDGET: Final = since(V11)
 """The leader logs the memory that one request may use."""
 HEALTH_PERMITS: Final = since(V11)
 """The leader applies the rules of health before it grants a restart permit."""
+EVENTUAL_CHUNKED_SNAPSHOTS: Final = since(V11)
+"""Eventual databases use file format 5."""
 
 PEER_MESSAGES: Final = {
     b"K": since(V3),  # analytics

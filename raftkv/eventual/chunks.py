@@ -19,7 +19,7 @@ from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow, encode
-from raftkv.eventual.packing import is_packed
+from raftkv.eventual.packing import is_packed, packed_row
 from raftkv.eventual.rows import row_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import StripeNumber
@@ -110,7 +110,7 @@ class StripeTransfer:
         """The next backlog position to read. The transfer must restart if the backlog drops that operation."""
         self._store, self._feed, self._max_cells = store, feed, max_cells
         self._base = list(store.seen[stripe].values())
-        self._rows = self._read()
+        self._rows = read_rows(store, stripe, max_cells)
         self._number = 0
         self._unsent: Chunk | None = None
 
@@ -151,39 +151,47 @@ class StripeTransfer:
             chunk.vector = list(self._store.seen[self.stripe].values())
         return chunk
 
-    def _read(self) -> Iterator[tuple[bytes, int]]:
-        """Yield the stripe's keys as encoded :class:`KeyRow` records, each with the number of strings or
-        elements in it.
-        """
-        for number, view in list(self._store.views.items()):
-            for key in list(view.entries[self.stripe]):
-                mark = view.entries[self.stripe].get(key)
-                try:
-                    if is_packed(mark):  # send a copy, so that the key stays packed
-                        yield from self._split(number, key, partial(view.read_entry, key, view.read_entry(key, mark)))
-                    elif isinstance(mark, Entry) and cell_count(mark) > 1:
-                        yield from self._split(number, key, partial(self._store.load_entry, view, key, self.stripe))
-                    elif mark is not None:
-                        yield encode(row_of(number, view, key, mark)), 1
-                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                    self._store.quarantine(number, key, error)
 
-    def _split(self, number: int, key: bytes, current: Callable[[], Entry]) -> Iterator[tuple[bytes, int]]:
-        entry = current()
-        row = KeyRow(number, key, [], [(stamp, *deadline) for stamp, deadline in entry.deadlines.items()])
-        if entry.births:
-            row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
-        count = size = 0
-        for kind in sorted(entry.contents):
-            cells: list[CellRow] = []
-            for element, cell in scan(current, kind):
-                if not cells:
-                    row.parts.append((kind, cells))
-                cells.append(cell.row(element))
-                count += 1
-                size += len(element) + sum(len(write) for write in cell.writes.values() if isinstance(write, bytes))
-                if count >= self._max_cells or size >= CHUNK_BYTES:
-                    yield encode(row), count
-                    row, cells, count, size = KeyRow(number, key, []), [], 0, 0
-        if count:
-            yield encode(row), count
+def read_rows(store: Store, stripe: int, max_cells: int) -> Iterator[tuple[bytes, int]]:
+    """Yield a stripe's keys as encoded :class:`KeyRow` records, each with the number of strings or elements in it.
+
+    A key that cannot be read is quarantined.
+    """
+    for number, view in list(store.views.items()):
+        for key in list(view.entries[stripe]):
+            mark = view.entries[stripe].get(key)
+            try:
+                if is_packed(mark):
+                    if len(plain := view.raw(key)) <= max_cells and plain.memory(0) < CHUNK_BYTES:
+                        yield encode(packed_row(number, key, mark, plain)), len(plain)
+                    else:  # split a copy, so that the key stays packed
+                        yield from _split(
+                            number, key, partial(view.read_entry, key, view.read_entry(key, mark)), max_cells
+                        )
+                elif isinstance(mark, Entry) and cell_count(mark) > 1:
+                    yield from _split(number, key, partial(store.load_entry, view, key, stripe), max_cells)
+                elif mark is not None:
+                    yield encode(row_of(number, view, key, mark)), 1
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                store.quarantine(number, key, error)
+
+
+def _split(number: int, key: bytes, current: Callable[[], Entry], max_cells: int) -> Iterator[tuple[bytes, int]]:
+    entry = current()
+    row = KeyRow(number, key, [], [(stamp, *deadline) for stamp, deadline in entry.deadlines.items()])
+    if entry.births:
+        row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
+    count = size = 0
+    for kind in sorted(entry.contents):
+        cells: list[CellRow] = []
+        for element, cell in scan(current, kind):
+            if not cells:
+                row.parts.append((kind, cells))
+            cells.append(cell.row(element))
+            count += 1
+            size += len(element) + sum(len(write) for write in cell.writes.values() if isinstance(write, bytes))
+            if count >= max_cells or size >= CHUNK_BYTES:
+                yield encode(row), count
+                row, cells, count, size = KeyRow(number, key, []), [], 0, 0
+    if count:
+        yield encode(row), count

@@ -49,7 +49,8 @@ def merge_entry(
     for kind in {*parts, *entry.contents}:
         content: CrdtValue = entry.content(kind, home, row.key)
         seen = {row.element: Cell.from_row(row) for row in parts.get(kind, ())}
-        for element in [*content.marks, *(item for item in seen if item not in content.marks)]:
+        # An empty vector removes nothing, so adding one row of a large value need not visit the others.
+        for element in dict.fromkeys([*content.marks, *seen]) if remote_vector else seen:
             cell = content.cell(element)
             cell.merge(seen.get(element) or Cell({}, {}), local_vector, remote_vector)
             content.put(element, cell)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import chain, pairwise
 from typing import Final
 
 import msgspec
 
 from raftkv.eventual.creations import created_in
+from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import KeyRow, decode_row, encode
 from raftkv.eventual.packing import is_packed
 from raftkv.eventual.rows import merge_entry, row_of
@@ -85,6 +87,29 @@ def merge(store: Store, stripe: int, rows: Iterable[KeyRow], remote_vector: Vers
     join_vector(local_vector, remote_vector.values())
     for stamp in remote_vector.values():
         store.clock.observe(stamp)
+
+
+def fill(store: Store, rows: Iterable[KeyRow]) -> None:
+    """Add the keys of a snapshot to a store that lacks them. A large value spans several consecutive rows."""
+    entry: Entry | None = None
+    for row, following in pairwise(chain(rows, [KeyRow(-1, b"", [])])):
+        view, is_last = store.open(row.database), following.key != row.key or following.database != row.database
+        if row.key in view.quarantined:
+            view.quarantined[row.key].track_row(row, {})
+            continue
+        try:
+            if entry is None and is_last:
+                merge_row(store, view, row, {}, {})
+                continue
+            merge_entry(entry := entry or Entry(), row, {}, {}, view.home)
+            if is_last:
+                store.store_entry(row.database, view, row.key, entry)
+                entry = None
+        except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+            held = store.quarantine(row.database, row.key, error)
+            held.track_metadata(entry)
+            held.track_row(row, {})
+            entry = None
 
 
 def merge_row(

@@ -31,7 +31,9 @@ def recover(store: Store, data_dir: Path, options: LogOptions, files: Files | No
     log = Log.open(str(data_dir / LOG), options, files)
     try:
         snapshots = SnapshotStore(str(data_dir / SNAPSHOTS), files)
-        found = snapshots.load_newest(lambda chunks: load(store, chunks))
+        # Verify the file first, because loading a part of a damaged one cannot be undone.
+        if (found := snapshots.load_newest(lambda _content: None)) is not None:
+            load(store, snapshots.read(found))
         covered = found.index if found is not None else 0
         if log.first_index > covered + 1:
             raise CorruptionError(

@@ -675,7 +675,8 @@ def write_eventual(path: Path) -> None:
     for number, row in enumerate(rows):
         runner.run(Context(store.keyspace, 1, number), [row.encode().split()])
         runner.finish(1)
-    snapshot = b"".join(dump(store))
+    with mock.patch.object(raftkv.eventual.disk_format, "CELLS", 2):  # so that values span several chunks
+        snapshot = b"".join(dump(store))
     runner.run(Context(store.keyspace, 1, 0), [[b"FLUSHDB"]])
     runner.finish(1)
     records.insert(0, STRIPE_MARK + encode(StripeState(0, [], [])))

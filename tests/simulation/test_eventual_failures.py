@@ -9,11 +9,12 @@ import pytest
 import raftkv.eventual.store
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Node, command
 from raftkv.errors import InternalError, InvariantError, UnknownOutcomeError
-from raftkv.eventual import contents, rows, states
+from raftkv.eventual import contents, disk_format, rows, states
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.disk_format import dump, load, replay
 from raftkv.eventual.entries import Entry
+from raftkv.eventual.operations import decode_operation
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.view import EventualDatabase
@@ -201,6 +202,27 @@ def test_a_snapshot_with_a_key_that_cannot_be_merged_loads(monkeypatch, reports)
     load(copy.store, dump(world.members["n1"].store))
     assert reports == [b"k"]
     assert copy.content() == {b"{k}other": (("string", b"kept"), None)}
+
+
+@pytest.mark.parametrize("broken", range(3))
+def test_a_key_that_fails_to_load_from_several_rows_can_be_deleted_everywhere(monkeypatch, reports, broken):
+    world = EventualSimulation(1, nodes=2)
+    one, two = world.members.values()
+    for field in range(3):
+        one.run("HINCRBY", "k", field, 1)
+    one.run("SET", "{k}other", "kept")
+    world.settle(0.2)
+    monkeypatch.setattr(disk_format, "CELLS", 1)
+    copy = Node(world.wall)
+    with monkeypatch.context() as patch:
+        inject(patch, contents.CrdtHash, "_show", lambda _, field, _value: int(field) == broken)
+        load(copy.store, dump(one.store))
+    assert reports == [b"k"]
+    assert copy.content() == {b"{k}other": (("string", b"kept"), None)}
+    with pytest.raises(InvariantError, match="quarantined"):
+        list(dump(copy.store))
+    two.store.receive(decode_operation(copy.store.purge(DATABASE, b"k")[2]))
+    assert two.content() == copy.content()
 
 
 def test_stripe_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, reports):

@@ -29,7 +29,7 @@ from raftkv.errors import (
 )
 from raftkv.eventual.backlog import KEPT_BYTES
 from raftkv.eventual.chunks import CHUNKED
-from raftkv.eventual.disk_format import encode_entry
+from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS, encode_entry
 from raftkv.eventual.operations import KEY_TTLS, LIFETIMES
 from raftkv.eventual.replication import EventualReplicator, Limits
 from raftkv.eventual.retention import Stage
@@ -51,7 +51,7 @@ from raftkv.server.memory import MemoryBudget
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK, PeerCalls
 from raftkv.util.clock import Clock
-from raftkv.versions import EVENTUAL_CHUNKS, EVENTUAL_LIFETIMES
+from raftkv.versions import EVENTUAL_CHUNKED_SNAPSHOTS, EVENTUAL_CHUNKS, EVENTUAL_LIFETIMES
 
 PROPOSE_RETRY_S: Final = 2.0
 LOG_WRITE_FAILED: Final = (
@@ -399,7 +399,9 @@ class EventualDatabases:
 
     def _raise_format(self) -> None:
         version = self._machine.cluster_version
-        if version in EVENTUAL_CHUNKS:
+        if version in EVENTUAL_CHUNKED_SNAPSHOTS:
+            self.store.format = max(self.store.format, CHUNKED_SNAPSHOTS)
+        elif version in EVENTUAL_CHUNKS:
             self.store.format = max(self.store.format, LIFETIMES if version in EVENTUAL_LIFETIMES else CHUNKED)
 
     def _context(self, database: int) -> Context:

@@ -15,8 +15,8 @@ from persistence.wal import Log, LogOptions
 from raftkv.config import Settings
 from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.errors import RaftKVError
-from raftkv.eventual.disk_format import dump
-from raftkv.eventual.states import rows_of
+from raftkv.eventual.chunks import read_rows
+from raftkv.eventual.disk_format import CELLS, dump
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import REPLICA_BYTES
@@ -52,7 +52,8 @@ class EventualStorage:
             self.unchecked -= 1
             # Encoding the stripe quarantines and reports any key that cannot be encoded. The forked child that writes
             # snapshots cannot do that.
-            rows_of(self.store, self.unchecked)
+            for _ in read_rows(self.store, self.unchecked, CELLS):
+                pass
         if self.writer.running:
             written = self.writer.poll()
             if written is False and not self.unchecked:

@@ -45,7 +45,9 @@ from persistence.wal import Log, LogOptions
 from raftkv.config.schema import CODECS
 from raftkv.consensus.membership.configuration import Configuration, Member, unwrap, wrap
 from raftkv.errors import ColdReadError, InvariantError, ProtocolError, RaftKVError
+from raftkv.eventual import disk_format
 from raftkv.eventual.operations import decode_operation
+from raftkv.eventual.store import Store
 from raftkv.machine.batch import (
     DIGEST,
     OPEN,
@@ -486,6 +488,16 @@ def test_a_log_whose_records_say_nonsense_is_refused():
         disk.open(name).pwrite([record], last.end)
         with pytest.raises(CorruptLogError, match=rf"{name} is damaged at offset"):
             Log.open("/log", LogOptions(segment_bytes=8192, preallocate=False), disk)
+
+
+@FUZZ
+@given(mutation=mutations, form=st.integers(1, disk_format.VERSION))
+def test_snapshot_of_eventual_databases(mutation, form):
+    """A damaged snapshot is an error, or at worst costs the keys that it quarantines."""
+    sample = Path(__file__).parents[2] / "golden" / f"eventual-{form}"
+    data = mutated(bytes.fromhex(sample.read_text(encoding="ascii").split()[1]), mutation)
+    with bounded_rss(), contextlib.suppress(InvariantError):
+        disk_format.load(Store(bytes(6), lambda: STAMP_MS, lambda *_: None), [data])
 
 
 @FUZZ
