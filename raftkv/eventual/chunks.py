@@ -20,10 +20,10 @@ from raftkv.eventual.contents import LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow, encode
 from raftkv.eventual.packing import is_packed, packed_row
-from raftkv.eventual.rows import row_of
+from raftkv.eventual.rows import row_of, string_row
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import StripeNumber
-from raftkv.eventual.timestamps import Timestamp
+from raftkv.eventual.timestamps import STAMP_BYTES, Timestamp
 
 CHUNKED: Final = 3
 """The first log format that can hold :class:`Chunk` records. Nodes that support only cluster version 3 can neither
@@ -40,6 +40,7 @@ OPERATION_BYTES: Final = 1024 * 1024
 """Limits on the operations in a chunk, in addition to its key data. They are generous because operations are only
 copied, and the transfer must keep up with new writes.
 """
+_LIST_SHARES: Final = 16
 
 
 class Chunk(msgspec.Struct, array_like=True, gc=False):
@@ -87,11 +88,11 @@ def scan(current: Callable[[], Entry], kind: int) -> Iterator[tuple[bytes, Cell]
 
     if (found := content()) is None:
         return
-    if kind == LIST:  # looking up a position in a long list is slow
-        marks = found.marks.copy()
-        for place, value in zip(list(found.places), list(found), strict=True):
-            mark = marks[place]
-            yield place, mark if isinstance(mark, Cell) else Cell({mark: value}, {})
+    if kind == LIST:  # looking up a position in a long list is slow, so copy a share of the list at a time
+        place, last, count = b"", found.places[-1] if found else b"", len(found) // _LIST_SHARES + 1
+        while (found := content()) is not None and (share := found.between(place, last, count)):
+            for place, mark, value in share:
+                yield place, mark if isinstance(mark, Cell) else Cell({mark: value}, {})
         return
     for element in list(found.marks):
         if (found := content()) is None:
@@ -161,7 +162,9 @@ def read_rows(store: Store, stripe: int, max_cells: int) -> Iterator[tuple[bytes
         for key in list(view.entries[stripe]):
             mark = view.entries[stripe].get(key)
             try:
-                if is_packed(mark):
+                if type(mark) is bytes and len(mark) == STAMP_BYTES:
+                    yield encode(string_row(number, view, key, mark)), 1
+                elif is_packed(mark):
                     if len(plain := view.raw(key)) <= max_cells and plain.memory(0) < CHUNK_BYTES:
                         yield encode(packed_row(number, key, mark, plain)), len(plain)
                     else:  # split a copy, so that the key stays packed

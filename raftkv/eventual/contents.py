@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import compress
+from itertools import compress, islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from raftkv.eventual.cells import SCORE_CODEC, STRING_CODEC, Cell, NumberCodec, visible_value
@@ -530,6 +530,13 @@ class CrdtList(ListValue, CrdtValue):
                 return bisect_left(places, position, size - reach, size)
             reach *= 8
         return bisect_left(places, position)
+
+    def between(self, after: bytes, last: bytes, count: int) -> list[tuple[bytes, Timestamp | Cell, bytes]]:
+        """Return (position, metadata, value) for up to ``count`` elements after position ``after``, up to ``last``."""
+        start = self._index_of(after + b"\0")
+        stop = min(start + count, self._index_of(last + b"\0"))
+        pairs = zip(islice(self.places, start, stop), self.slice(start, stop), strict=True)
+        return [(place, self.marks[place], value) for place, value in pairs]
 
     def locate(self, position: bytes) -> int | None:
         """Return the list index of the element with a position identifier, or None if there is no such element."""

@@ -11,26 +11,31 @@ applied again to the merged value. The caller must delay operations from other m
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from heapq import merge as merge_sorted
 from itertools import chain, groupby, islice
 from operator import attrgetter, itemgetter
-from typing import TypeAlias
+from typing import Final, TypeAlias
+
+import msgspec
+import zstandard
 
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.chunks import Chunk, cell_count, scan
 from raftkv.eventual.contents import LARGE, LIST
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.operations import BIRTH, EncodedOperation, KeyRow, Operation, decode_operation, decode_row
+from raftkv.eventual.operations import BIRTH, EncodedOperation, KeyRow, Operation, decode_operation, decode_row, encode
 from raftkv.eventual.rows import merge_entry
 from raftkv.eventual.states import merge_row
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
+from raftkv.fast import KeyTable
 
 Work: TypeAlias = Iterator[int]
 """A resumable computation. Wherever it may pause, it yields the number of elements handled since the last yield."""
+_decode_rows: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def _vector(stamps: Iterable[Timestamp]) -> VersionVector:
@@ -47,8 +52,15 @@ def stage(store: Store, chunk: Chunk, max_cells: int) -> StripeMerge | None:
         store.staged[chunk.sender] = deque()
     if len(store.staged.get(chunk.sender, ())) != chunk.number:
         raise ValueError(f"chunk {chunk.number} of stripe {chunk.stripe} is out of order")
-    store.staged[chunk.sender].append(chunk)
+    # The rows of packed keys are many times larger than the keys. Only the last row can be too large to copy.
+    compressed = memoryview(zstandard.compress(encode(chunk.rows[:-1]), 1))
+    rows = [bytes(compressed), *chunk.rows[-1:]]  # a copy, because zstandard keeps the unused part of its buffer
+    store.staged[chunk.sender].append(msgspec.structs.replace(chunk, rows=rows))
     return None if chunk.vector is None else StripeMerge(store, store.staged.pop(chunk.sender), max_cells)
+
+
+def _staged_rows(chunk: Chunk) -> list[bytes]:
+    return _decode_rows(zstandard.decompress(chunk.rows[0])) + chunk.rows[1:]
 
 
 class StripeMerge:
@@ -69,7 +81,8 @@ class StripeMerge:
         self._sent: dict[tuple[int, bytes], list[Operation]] = {}
         self._local: dict[tuple[int, bytes], list[Operation]] = {}
         self._flushes: list[Operation] = []
-        self._switched: set[tuple[int, bytes]] = set()
+        self._switched: defaultdict[int, KeyTable] = defaultdict(KeyTable)
+        """The keys that have their merged value, by database. A set would take more memory than small keys do."""
         self._local_writes = 0
         """The number of local operations since the last step. Each enlarges the next step, so writes cannot outrun the
         merge.
@@ -105,7 +118,7 @@ class StripeMerge:
     def _index_operation(self, operation: Operation, by_key: dict[tuple[int, bytes], list[Operation]]) -> None:
         if operation.stripe >= 0:
             self._flushes.append(operation)
-        elif (operation.database, operation.key) not in self._switched:
+        elif operation.key not in self._switched[operation.database]:
             by_key.setdefault((operation.database, operation.key), []).append(operation)
 
     def _observed(self, number: int, key: bytes) -> VersionVector:
@@ -116,7 +129,7 @@ class StripeMerge:
         client of this node has seen them.
         """
         seen, replica = self._store.seen[stripe_of(key)], self._store.clock.replica
-        if stripe_of(key) != self.stripe or (number, key) in self._switched:
+        if stripe_of(key) != self.stripe or key in self._switched[number]:
             return seen
         return self._local_vector | ({replica: seen[replica]} if replica in seen else {})
 
@@ -125,11 +138,11 @@ class StripeMerge:
             for raw in chunk.operations:
                 self._index_operation(decode_operation(raw), self._sent)
                 yield 1
-        rows = (decode_row(raw) for _ in range(len(chunks)) for raw in chunks.popleft().rows)
+        rows = (decode_row(raw) for _ in range(len(chunks)) for raw in _staged_rows(chunks.popleft()))
         for (number, key), pieces in groupby(rows, attrgetter("database", "key")):
             yield from self._merge_key(number, key, pieces)
         for number, key in chain(list(self._sent), self._local_keys()):
-            if (number, key) not in self._switched:
+            if key not in self._switched[number]:
                 yield from self._merge_key(number, key, iter([KeyRow(number, key, [])]))
             yield 1
 
@@ -167,7 +180,7 @@ class StripeMerge:
                 held.track_row(row, self._remote_vector)
             for operation in sent:
                 held.track_operation(operation)
-        self._switched.add(name)
+        self._switched[number].put(key, b"")
         self._local.pop(name, None)
         yield min(cost, self._max_cells)
 

@@ -9,8 +9,9 @@ from raftkv.eventual.contents import TEXT, CrdtValue, ValueContext
 from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow
 from raftkv.eventual.packing import is_packed, packed_row
-from raftkv.eventual.timestamps import VersionVector, covers
+from raftkv.eventual.timestamps import Timestamp, VersionVector, covers
 from raftkv.eventual.view import EventualDatabase
+from raftkv.store.slots import key_slot
 
 
 def row_of(number: int, view: EventualDatabase, key: bytes, mark: KeyMetadata) -> KeyRow:
@@ -21,8 +22,13 @@ def row_of(number: int, view: EventualDatabase, key: bytes, mark: KeyMetadata) -
         return KeyRow(number, key, [(TEXT, [mark.row(b"")])])
     if is_packed(mark):
         return packed_row(number, key, mark, view.raw(key))
-    at_ms = view.expiries.get(key, 0)
-    part = (TEXT, [CellRow(b"", [(mark, view.raw(key))])])
+    return string_row(number, view, key, mark)
+
+
+def string_row(number: int, view: EventualDatabase, key: bytes, mark: Timestamp) -> KeyRow:
+    """Like :func:`row_of`, for a string whose metadata is only the timestamp of its write."""
+    bucket = view.bucket(key_slot(key))
+    at_ms, part = bucket.deadline(key), (TEXT, [CellRow(b"", [(mark, bucket.get(key))])])
     return KeyRow(number, key, [part], [(mark, at_ms, [(b"", mark)])] if at_ms else [])
 
 

@@ -10,8 +10,14 @@ import pytest
 
 from raftkv.errors import InvariantError
 from raftkv.eventual import disk_format
+from raftkv.eventual.backlog import ReplicationBacklog
+from raftkv.eventual.chunks import StripeTransfer, decode_chunk, scan
+from raftkv.eventual.contents import LIST
 from raftkv.eventual.disk_format import VERSION, dump, load
-from tests.unit.eventual.eventual_nodes import Node, WallClock
+from raftkv.eventual.merging import stage
+from raftkv.eventual.operations import encode
+from raftkv.eventual.stripes import stripe_of
+from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock
 
 KIB = 1024
 DATA_BYTES = 4096 * KIB
@@ -58,6 +64,54 @@ def test_a_snapshot_is_written_and_loaded_in_pieces(shape):
     assert extra_bytes(lambda: deque(dump(node.store), 0)) < DATA_BYTES / 2
     content = pieces(b"".join(dump(node.store)), 64 * KIB)
     assert extra_bytes(lambda: load(copy.store, content)) < DATA_BYTES / 2
+    assert_equal(copy, node)
+
+
+def transfer(node):
+    """Yield the encoded chunks of a full sync of the stripe of ``k``."""
+    sender = StripeTransfer(node.store, ReplicationBacklog(), stripe_of(b"k"), 100)
+    while (chunk := sender.next()).vector is None:
+        yield encode(chunk)
+    yield encode(chunk)
+
+
+def receive(node, messages):
+    for message in messages:
+        merge = stage(node.store, decode_chunk(message), 100)
+    while merge.step():
+        pass
+
+
+def test_a_full_sync_does_not_copy_a_whole_list():
+    node = Node(WallClock())
+    node.run("RPUSH", "k", *(b"%200d" % number for number in range(5000)))
+    assert extra_bytes(lambda: deque(transfer(node), 0)) < 5000 * 200 / 2
+
+
+def test_a_scan_of_a_changing_list_yields_each_remaining_element_once_and_ends():
+    node, found = Node(WallClock()), []
+    node.run("RPUSH", "k", *range(200))
+    view = node.store.views[DATABASE]
+    for _, cell in scan(lambda: node.store.load_entry(view, b"k", stripe_of(b"k")), LIST):
+        found += map(int, cell.writes.values())
+        node.run(*(("LPOP", "k") if len(found) % 3 else ("LPUSH", "k", -1)))
+        node.run("RPUSH", "k", -2)
+    assert found == list(range(200))
+
+
+def test_the_receiver_of_a_full_sync_does_not_keep_packed_keys_as_rows():
+    node, copy = Node(WallClock()), Node(WallClock(), 1)
+    node.transaction([("RPUSH", f"{{k}}{number}", *["element"] * 30) for number in range(400)])
+    messages = list(transfer(node))
+    assert extra_bytes(lambda: receive(copy, messages)) < sum(map(len, messages)) / 3
+    assert_equal(copy, node)
+
+
+def test_the_receiver_of_a_full_sync_needs_little_memory_per_key():
+    node, copy = Node(WallClock()), Node(WallClock(), 1)
+    node.transaction([("SET", f"{{k}}{number}", "v") for number in range(5000)])
+    messages = list(transfer(node))
+    assert extra_bytes(lambda: receive(copy, messages)) < 5000 * 130
     assert_equal(copy, node)
 
 
