@@ -87,6 +87,8 @@ class Peer:
     not_before: float = 0.0
     errors: int = 0
     last_send_s: float = 0.0
+    last_chunk_s: float = 0.0
+    """When the last chunk of a full sync arrived."""
     last_progress_s: float = 0.0
     checked_s: float = 0.0
     stripe: int = 0

@@ -45,6 +45,8 @@ RETRY_S: Final = 0.02
 """The delay before retrying a message that the link refused because its buffer was full."""
 ACK_TIMEOUT_S: Final = 5.0
 """After this long without an acknowledgement, the session restarts with a hello."""
+RIVAL_BYTES: Final = 4 * 1024 * 1024
+"""Once this much of a stripe is staged, other members wait with their full sync of that stripe."""
 HOLD_BACK_S: Final = 1.0
 """How long a member may take to get the changes of a merged stripe from other peers before this node sends the stripe."""
 STUCK_S: Final = 1.0
@@ -284,7 +286,11 @@ class EventualReplicator:
 
     def _receive_chunk(self, peer: Peer, chunk: Chunk, now: float, raws: list[bytes]) -> None:
         store, before = self.store, dict(self.store.seen[chunk.stripe])
-        store.format, peer.replica = max(store.format, CHUNKED), chunk.sender
+        store.format, peer.replica, peer.last_chunk_s = max(store.format, CHUNKED), chunk.sender, now
+        if any(self._is_rival(other, chunk, now) for other in self.peers.values()):
+            store.staged.pop(chunk.sender, None)
+            self._restart_session(peer, now)
+            return
         try:
             self._merge = stage(store, chunk, self.limits.chunk_cells)
         except ValueError:  # a hello has discarded the transfer here
@@ -298,6 +304,17 @@ class EventualReplicator:
             if peer.known is not None:
                 join_vector(peer.known[chunk.stripe], chunk.vector)
             self._continue_merge()
+
+    def _is_rival(self, other: Peer, chunk: Chunk, now: float) -> bool:
+        """Return whether ``chunk`` must give way to a large transfer of the same stripe from ``other``.
+
+        Staging both would take twice the stripe's memory. The lower replica ID wins on every member, because giving way
+        restarts a session in both directions, and members could otherwise interrupt each other forever.
+        """
+        staged = self.store.staged.get(other.replica)
+        if not staged or other.replica >= chunk.sender or now - other.last_chunk_s > ACK_TIMEOUT_S:
+            return False
+        return staged[0].stripe == chunk.stripe and sum(len(row) for item in staged for row in item.rows) > RIVAL_BYTES
 
     def _continue_merge(self) -> None:
         merge, self._merge = self._merge, None

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.sim.variants.eventual import EventualSimulation, Node
 from raftkv import fast
-from raftkv.eventual import backlog, retention, store
+from raftkv.eventual import backlog, replication, retention, store
 from raftkv.eventual.contents import CrdtValue
 from raftkv.eventual.disk_format import replay
 from raftkv.eventual.messages import decode_message
@@ -168,6 +168,41 @@ def test_a_transfer_that_became_unnecessary_is_dropped_and_does_not_block_snapsh
         world.step()
         assert receiver.store.observed is None
     assert not receiver.store.staged
+
+
+def partitioned_with_one_large_set(monkeypatch, writers):
+    """Return three members that have just reconnected, after ``writers`` have added to the same set."""
+    monkeypatch.setattr(replication, "RIVAL_BYTES", 500)
+    world = EventualSimulation(1, drain_threshold=3, chunk_cells=2)
+    for a, b in list(world.links):
+        world.sever(a, b)
+    for number in range(3 * SIZE):
+        world.members[writers[number % len(writers)]].run("SADD", "k", number)
+    for a, b in list(world.links):
+        world.heal(a, b)
+    return world
+
+
+@pytest.mark.parametrize("writers", [("n1", "n2"), ("n1", "n2", "n3")], ids=len)
+def test_a_member_stages_only_one_large_copy_of_a_stripe(monkeypatch, writers):
+    world = partitioned_with_one_large_set(monkeypatch, writers)
+
+    def has_converged():
+        for member in world.members.values():
+            assert sum(len(chunks) > 30 for chunks in member.store.staged.values()) <= 1
+        return all(len(elements(member)) == 3 * SIZE for member in world.members.values())
+
+    step_until(world, has_converged, 5000)
+
+
+def test_a_stalled_transfer_does_not_hold_up_another_sender(monkeypatch):
+    world = partitioned_with_one_large_set(monkeypatch, ("n1", "n2"))
+    stalled, _, receiver = world.members.values()
+    step_until(world, lambda: len(receiver.store.staged.get(stalled.store.clock.replica, ())) > 30)
+    monkeypatch.setattr(stalled.exchange, "_send_stripe", lambda *_: False)
+    for _ in range(20):
+        world.step(0.5)
+    step_until(world, lambda: len(elements(receiver)) >= SIZE, 2000)
 
 
 def test_queued_full_sync_includes_the_writes_that_were_skipped_for_it():
