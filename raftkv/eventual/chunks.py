@@ -182,8 +182,7 @@ def read_rows(store: Store, stripe: int, max_cells: int) -> Iterator[tuple[bytes
 def _split(number: int, key: bytes, current: Callable[[], Entry], max_cells: int) -> Iterator[tuple[bytes, int]]:
     entry = current()
     row = KeyRow(number, key, [], [(stamp, *deadline) for stamp, deadline in entry.deadlines.items()])
-    if entry.births:
-        row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
+    births = [(BIRTH, [entry.birth_cell().row(b"")])] if entry.births else []  # last in their row, as in a packed key's
     count = size = 0
     for kind in sorted(entry.contents):
         cells: list[CellRow] = []
@@ -194,7 +193,9 @@ def _split(number: int, key: bytes, current: Callable[[], Entry], max_cells: int
             count += 1
             size += len(element) + sum(len(write) for write in cell.writes.values() if isinstance(write, bytes))
             if count >= max_cells or size >= CHUNK_BYTES:
+                row.parts += births
                 yield encode(row), count
-                row, cells, count, size = KeyRow(number, key, []), [], 0, 0
+                row, births, cells, count, size = KeyRow(number, key, []), [], [], 0, 0
     if count:
+        row.parts += births
         yield encode(row), count

@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import chain, compress
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -72,9 +72,9 @@ def dump(store: Store) -> Iterator[bytes]:
     """Yield a snapshot. Raise InvariantError if a key is quarantined: loading the snapshot would delete that key."""
     yield bytes([store.format])
     for record in _records(store):
-        encode_msgpack_into(record, encoded := bytearray(), _LENGTH.size)  # no copy, because a string may be large
+        encode_msgpack_into(record, encoded := bytearray(), _LENGTH.size)
         _LENGTH.pack_into(encoded, 0, len(encoded) - _LENGTH.size)
-        yield encoded
+        yield cast("bytes", encoded)  # not a copy, because a string may be large
     if store.withheld:
         raise InvariantError(f"stripe {min(store.withheld)} of the eventual databases has a quarantined key")
     if store.format >= CHUNKED_SNAPSHOTS:
