@@ -270,3 +270,5 @@ class Placement(NamedTuple):
     """Once about this much is in memory, further values go to ``store``. So do all values that the writer had cold."""
     wait: Callable[[], object] = lambda: None
     """Called when the engine is behind, before the write is retried."""
+    pinned_bytes: int = 0
+    """How much may stay in memory of values that are too large to move safely, if that is more than ``resident_bytes``."""

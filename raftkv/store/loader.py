@@ -17,7 +17,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.indexes.collection import Build
 from raftkv.indexes.definitions import Definition
 from raftkv.indexes.search_definition import SearchDefinition
-from raftkv.store.cold import SPILL_BYTES_MIN, Packed, Placement, pack, spill_bytes_max
+from raftkv.store.cold import RECORD_BYTES_MAX, SPILL_BYTES_MIN, Packed, Placement, pack, spill_bytes_max
 from raftkv.store.deltas import Layout, assemble
 from raftkv.store.dump_format import (
     COLD_TYPE,
@@ -338,7 +338,8 @@ class _FrameLoader:
 
     def _spills(self, size: int, placement: Placement) -> bool:
         """Keep values that are too large to move safely, as the tier does, until they alone fill the memory."""
-        if size > spill_bytes_max(0, placement.store) and self._pinned_bytes < placement.resident_bytes:
+        has_room = self._pinned_bytes < max(placement.resident_bytes, placement.pinned_bytes)
+        if size > (spill_bytes_max(0, placement.store) if has_room else RECORD_BYTES_MAX):
             self._pinned_bytes += size
             return False
         return size >= SPILL_BYTES_MIN

@@ -126,7 +126,7 @@ class TierStorage:
         wait = _StallWait()
         self._loaders.add(wait)
         # The other half is for the keys that follow, and for what the loader's estimate leaves out.
-        return Placement(store, max(limit - self.live_bytes(), 0) // 2, wait)
+        return Placement(store, max(limit - self.live_bytes(), 0) // 2, wait, limit)
 
     def after_entry(self, machine: StateMachine, /) -> None:
         if not machine.may_tier:

@@ -127,12 +127,12 @@ class Clients(ExitStack):
         connection = self.connect()
         wait_until(lambda: not isinstance(connection.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
 
-    def catch_up_from_a_snapshot(self):
+    def catch_up_from_a_snapshot(self, log_mib=20):
         cluster = self.target.cluster[0]
         leader = self.enter_context(cluster.connect(cluster.leader(), TIMEOUT_S))
         cluster.pause(follower := cluster.follower())
         for _ in range(3):
-            for number in range(20):
+            for number in range(log_mib):
                 leader.request("DEL", Random(number).randbytes(MIB))
             wait_until(lambda: not isinstance(leader.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
         cluster.resume(follower)
@@ -249,7 +249,7 @@ def test_nodes_that_one_value_has_filled_restart_and_catch_up(make_target, monke
         clients.until_refused(map(GROWING[shape], count()))
         wait_until(lambda: all(map(cluster.serves, cluster.running)), "the followers", TIMEOUT_S)
         cluster.probe_timeout_s = TIMEOUT_S  # a digest of millions of elements takes long
-        clients.catch_up_from_a_snapshot()
+        clients.catch_up_from_a_snapshot(60 if policy == "tier" else 20)  # tiering retains a longer log
         report(target, "the snapshot", RAM_BYTES_MIN)
         target.restart()
         cluster.wait_converged(TIMEOUT_S)

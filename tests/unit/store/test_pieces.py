@@ -9,12 +9,13 @@ from random import Random
 
 import pytest
 
+from chaos.tier import MemoryEngine
 from raftkv.documents import pieces as json_pieces
 from raftkv.documents.document import Document
 from raftkv.errors import InvariantError
 from raftkv.fast import FORM
 from raftkv.store import consumers, pieces
-from raftkv.store.cold import value_digest
+from raftkv.store.cold import ColdStore, Placement, is_cold, value_digest
 from raftkv.store.dump import CHUNK_BYTES, dump
 from raftkv.store.dump_format import FRAME
 from raftkv.store.loader import load
@@ -169,3 +170,11 @@ def test_the_collections_of_one_slot_do_not_share_one_frame():
 def test_an_rdb_file_has_a_long_list_in_several_chunks():
     databases = Node([b"RPUSH", b"k", *names(300, 10_000)]).machine.keyspace.databases
     assert max(map(len, writer.dump(databases, {}))) < 2 * CHUNK_BYTES
+
+
+def test_a_tiered_follower_without_free_memory_does_not_move_large_values():
+    store = ColdStore(MemoryEngine())
+    store.request_bytes_max = 4 * MIB
+    keyspace = Node(*([b"SET", b"{k}%d" % number, bytes(5 * MIB)] for number in range(3))).machine.keyspace
+    loaded = load(dump(keyspace), Placement(store, 0, pinned_bytes=8 * MIB))
+    assert [is_cold(loaded[0].stored(b"{k}%d" % number)) for number in range(3)] == [False, False, True]
