@@ -10,6 +10,7 @@ from raftkv.commands.registry import TABLE, Argv, Command, Context, lookup
 from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
 from raftkv.commands.traits import Removes, always, never
 from raftkv.errors import CommandError, InternalError, LimitError, RaftKVError, RefusedError, UnknownOutcomeError
+from raftkv.eventual.batch_memory import BatchMemory
 from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
@@ -17,6 +18,7 @@ from raftkv.machine.transactions import discarded, is_refusal
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.protocol.string_pool import StringPool
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 
 _FLUSHES: Final = (Removes.DATABASE, Removes.ALL_DATABASES)
@@ -63,7 +65,8 @@ class EventualRunner(Runner):
     """Runs commands on eventually consistent databases and passes the resulting CRDT operations to ``done``, in order.
 
     A script or transaction is rolled back if it is refused (:mod:`raftkv.commands.atomicity`) or raises an unexpected
-    exception. Other commands have no savepoint, so after an exception their partial changes are logged and replicated.
+    exception. With ``maxmemory``, so is a command that may replicate much more than its arguments. Other commands have no
+    savepoint, so after an exception their partial changes are logged and replicated.
     """
 
     defers_reads = True
@@ -78,12 +81,17 @@ class EventualRunner(Runner):
         self._simple_commands = {name for name in self._direct if _is_simple(TABLE[name])}
         self._simple_reads = self._simple_commands & self._reads
         self._increments = {name for name in self._direct if TABLE[name].increments is always}
+        self._proportional = self.growth.untracked - {b"APPEND", b"append"}
+        """The commands whose operations are about as large as their arguments. An edited string is replicated whole."""
+        self.batch = BatchMemory()
 
     def finish(self, database: int) -> None:
         """Convert the changes that commands made since the last call into CRDT operations, and pass those to the
         ``done`` callback. Call this after running commands.
         """
         self._operations += self._store.capture_changes(database)
+        if self.batch.total:
+            self.batch.clear()
         if self._operations:
             found, self._operations = self._operations, []
             self._done(found)
@@ -102,11 +110,35 @@ class EventualRunner(Runner):
     def run_one(self, context: Context, argv: Argv, _reply_bytes_max: int = 0, /) -> Reply:
         captured, self._running = len(self._operations), True
         try:
-            return self.call(context, argv)
+            if argv[0] in self._proportional or context.keyspace.job_limits is None:
+                return self.call(context, argv)
+            self.growth.admit(context, (argv,))  # evictions must not be rolled back
+            return self.growth.run_atomically(context, (argv,), self._run_if_replicable)
         except Exception as error:  # noqa: BLE001 -- a bug must cost one command, not the node
             return self._recover(context.db_index, error, captured)
         finally:
             self._running = False
+
+    def _run_if_replicable(self, context: Context, commands: Sequence[Argv]) -> Reply:
+        savepoint = atomicity.begin(context)
+        reply = self.call(context, commands[0])
+        return self._commit(context, savepoint) or reply
+
+    def _commit(self, context: Context, savepoint: Savepoint | None) -> LimitError | None:
+        """Commit a request if its operations will fit into the budget, beside those of the current batch. Otherwise
+        roll it back and return the error.
+        """
+        view = self._store.views[context.db_index]
+        if savepoint is not None and context.keyspace.job_limits is not None and (keys := savepoint.changed_keys(view)):
+            found, total = self.batch.measure(view, keys)
+            try:
+                context.require_memory(total)
+            except LimitError as error:
+                savepoint.roll_back()
+                return error.with_traceback(None)
+            self.batch.accept(found, total)
+        atomicity.end(savepoint, is_refused=False)
+        return None
 
     def run_transaction(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | RaftKVError:
         """Run the commands of MULTI/EXEC and return their replies, or EXECABORT if one of them is refused."""
@@ -132,8 +164,8 @@ class EventualRunner(Runner):
                 reply = context.memory.hold_replies((reply,)) or reply
             if isinstance(reply, CommandError) and is_refusal(reply) and atomicity.end(savepoint, is_refused=True):
                 return discarded(reply)
-        atomicity.end(savepoint, is_refused=False)
-        return replies
+        refusal = self._commit(context, savepoint)
+        return replies if refusal is None else discarded(refusal)
 
     def call(self, context: Context, argv: Argv) -> Reply:
         """Run a command. An exception propagates, so that it aborts a calling script as a whole."""
@@ -227,6 +259,7 @@ class EventualRunner(Runner):
             self._operations += operations
         else:
             savepoint.effects.append((self._operations.extend, operations))
+            self.batch.add(operations)
 
     def _capture(self) -> None:
         for number in self._store.views:

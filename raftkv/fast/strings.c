@@ -165,7 +165,8 @@ Outcome append(Run *run, const Call *call)
     KeyTable *table;
     KeyRow *row;
     Outcome outcome = lookup_string(run, call, &old);
-    if (outcome != DONE || old.size + tail->size > STRING_BYTES_MAX)
+    /* An eventual database replicates the whole string, so a long one needs the memory budget. */
+    if (outcome != DONE || old.size + tail->size > (run->eventual ? 1024 : STRING_BYTES_MAX))
         return FALLBACK;
     if (!old.at)
         return store(run, key, element_of_arg(tail), 0) == DONE ? reply_number(run, tail->size) : FAILED;

@@ -105,6 +105,7 @@ class Evictor:
             self._measure()
             room = budget.eventual_headroom
             limits = JobLimits(False, (), budget.limit, 0, budget.spare_bytes)
+            self._runner.batch.peers = len(self._exchange.peers)
         self._exchange.store.keyspace.job_limits = limits
         self._runner.set_full(full=room is not None and room < 0)
         evict = self._evict_within_pipeline if budget.evicts and budget.eventual_evicts else None

@@ -59,6 +59,10 @@ class Savepoint(SavepointBase):
         """Return whether this savepoint or an outer one has a container as a before-image, and has not saved it."""
         return id(value) in self.unsaved or (self.outer is not None and self.outer.must_save(value))
 
+    def changed_keys(self, database: Restorable) -> list[bytes]:
+        """Return the keys of a database that may have changed since this savepoint began, or since its last flush."""
+        return [*self.keys_of(database)[0], *(key for owner, key in self.edits if owner is database)]
+
     def save_value(self, value: Any) -> None:
         """Call this before a container is edited."""
         if self.unsaved.pop(id(value), None) is None:

@@ -106,3 +106,49 @@ def test_a_full_node_receives_a_full_sync_from_two_members(make_target, monkeypa
         target.restart()  # this empties the backlogs
         wait_until(lambda: has(2, ["EXISTS", "{k}missed"], 0), "the full sync", TIMEOUT_S)
         report(target, "full sync")
+
+
+def edits_of_long_strings(connection):
+    for size in range(4, 130, 2):
+        yield connection.call("SETRANGE", "k", size * MIB, "x")
+        yield connection.call("APPEND", "k", "x")
+
+
+def renames(shape):
+    def run(connection):
+        for first in count(0, 4 * BATCH):
+            for at in range(first, first + 4 * BATCH, BATCH):
+                connection.call(*SHAPES[shape][1](range(at, at + BATCH)))
+            if (first // (4 * BATCH)).bit_count() == 1:
+                yield from (connection.call("RENAME", "k", "other"), connection.call("RENAME", "other", "k"))
+
+    return run
+
+
+def large_scripts(connection):
+    script = "for at = 1, ARGV[1] do redis.call('HSET', KEYS[1], at, string.rep(at % 10, 50000)) end"
+    for fields in range(100, 6000, 100):
+        yield connection.call("EVAL", script, 1, "k", fields)
+        connection.request("DEL", "k")
+
+
+@pytest.mark.parametrize(
+    "writes", [edits_of_long_strings, renames("short fields"), renames("long fields"), large_scripts]
+)
+def test_a_write_that_is_too_large_to_replicate_is_refused(make_target, monkeypatch, writes):
+    target = make_target(1, 3, NEW_INTERPRETER, **SETTINGS)
+    cluster = target.cluster[0]
+    with capped(target, monkeypatch, RAM_BYTES_MIN):
+        target.start()
+        wait_for_version(cluster)
+        with connect(cluster, 0) as connection:
+            accepted, refusal = next(
+                (at, item) for at, item in enumerate(writes(connection)) if isinstance(item, ErrorText)
+            )
+            assert accepted > 1
+            assert refusal.startswith("OOM this request needs more"), refusal
+            connection.request("SET", "last", 1)
+        for node in (1, 2):
+            with connect(cluster, node) as other:
+                wait_until(lambda other=other: other.request("EXISTS", "last"), "replication", TIMEOUT_S)
+        report(target, f"{accepted} writes")
