@@ -47,9 +47,9 @@ class CheckOracle:
 
 def _was_put_back(applied: Applied, database: int, key: bytes) -> bool:
     """Return whether the entry has reported that an undelivered element made the key invalid."""
-    return any(group.kind == WAITING or b"PUTBACK" in group.data.upper() for group in applied.step.groups) and any(
-        row[b"key"] == key and b"was put back" in row[b"error"] for row in applied.read(database, b"HOOK.ERRORS")
-    )
+    return any(
+        group.kind == WAITING or b"PUTBACK" in bytes(group.data).upper() for group in applied.step.groups
+    ) and any(row[b"key"] == key and b"was put back" in row[b"error"] for row in applied.read(database, b"HOOK.ERRORS"))
 
 
 def _matching(rows: Any, key: bytes) -> Iterator[Any]:
