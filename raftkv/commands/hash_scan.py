@@ -34,7 +34,7 @@ def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int,
     size = len(names)
     if size <= SMALL_MAX:
         return 0, list(names)
-    ctx.require_elements(min(count, size), PAIR_BYTES)
+    ctx.require_elements(min(count, size), PAIR_BYTES, of=(names,))
     end = cursor + (_SPACE * count // size or 1)
     page = names.names_by_crc(cursor, end) if end < _SPACE else names.names_by_crc(min(cursor, _SPACE), _SPACE)
     page = sorted(page)

@@ -22,6 +22,7 @@ from raftkv.rules import versioned
 from raftkv.store.extensions import check_may_flush, check_may_swap, extensions_of
 from raftkv.store.index_builds import drop_search_indexes
 from raftkv.store.keyspace import Database
+from raftkv.store.sizes import total_bytes
 from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.series import TimeSeries
 from raftkv.store.value_types.registry import value_type_of
@@ -278,6 +279,8 @@ def copy(ctx: Context, argv: Argv) -> Reply:
     value = source.get(key)
     if value is None or (not replace and new_key in target):
         return 0
+    if ctx.memory is not None or ctx.shares_values:  # otherwise the RAM has room for one copy of the data
+        ctx.require_memory(total_bytes(key, value))
     at_ms = source.expire_at(key)
     target.set(new_key, value_type_of(value).copy(value))
     if at_ms is not None:

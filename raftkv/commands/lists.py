@@ -147,7 +147,7 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
 
 def _take(ctx: Context, items: ListValue, count: int, *, left: bool) -> list[bytes]:
     """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
-    ctx.take_elements(count := min(count, len(items)))
+    ctx.take_elements(count := min(count, len(items)), of=(items,))
     pop = items.popleft if left else items.pop
     return [pop() for _ in range(count)]
 
@@ -226,7 +226,7 @@ def lrange(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return []
     start, end = _bounds(start, stop, len(items))
-    ctx.require_elements(end - start)
+    ctx.require_elements(end - start, of=(items,))
     return items.slice(start, end)
 
 
@@ -419,7 +419,7 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
-    ctx.take_elements(length if len(offsets) > _SINGLE_DELETIONS_MAX else len(offsets))
+    ctx.take_elements(length if len(offsets) > _SINGLE_DELETIONS_MAX else len(offsets), of=(items,))
     _delete_at(items, offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
     ctx.db.touch_or_drop(argv[1], items)
     return len(offsets)

@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 Argv: TypeAlias = list[bytes]
 Scope: TypeAlias = Literal["data", "server"]
 """Where a command runs: ``data`` on the keyspace (in apply or as a read), ``server`` on the node that received it."""
-_ENCODED_BYTES: Final = 40
-"""A short element in an encoded reply, and again in the client's buffer."""
 
 
 class CommandRunner(Protocol):
@@ -250,17 +248,16 @@ class Context(msgspec.Struct, eq=False):
         if size > 0 and (self.memory or self.keyspace.job_limits) and (memory := self.memory or new_budget(self)):
             memory.require(size)
 
-    def require_elements(self, count: int, each: int = ELEMENT_BYTES) -> None:
-        """Like :meth:`require_memory`, for ``count`` elements that a command unpacks from a collection."""
-        if count > UNCHECKED_ELEMENTS_MAX:
-            self.require_memory(count * (each + _ENCODED_BYTES))
+    def require_elements(self, count: int, each: int = ELEMENT_BYTES, *, of: Sequence[Any] = ()) -> None:
+        """Like :meth:`require_memory`, for ``count`` elements that a command unpacks from the collections ``of``."""
+        if count > UNCHECKED_ELEMENTS_MAX and (memory := self.memory or new_budget(self)):
+            memory.require_elements(count, each, of)
 
-    def take_elements(self, count: int, each: int = ELEMENT_BYTES) -> None:
+    def take_elements(self, count: int, each: int = ELEMENT_BYTES, *, of: Sequence[Any] = ()) -> None:
         """Like :meth:`require_elements`, for elements that the command removes, and that an undo log would keep."""
+        self.require_elements(count, each, of=of)
         if self.memory is not None:
             self.memory.hold(count * each)
-        else:
-            self.require_elements(count, each)
 
     def hold_memory(self, size: int) -> None:
         """Count bytes that stay in memory until the open savepoint ends, if there is one. Raises LimitError."""

@@ -15,7 +15,9 @@ sizes are computed from lengths. Changing one needs a new cluster version.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.errors import LimitError
@@ -24,6 +26,7 @@ from raftkv.protocol.sizes import SMALL
 from raftkv.rules import versioned
 from raftkv.scripting.values import measure
 from raftkv.store.cold import KEY_BYTES_MAX, SPILL_BYTES_MIN, spill_bytes_max
+from raftkv.store.extensions import copied_databases
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import direct_bytes, is_container, total_bytes
 from raftkv.store.value_types.registry import value_type_of
@@ -36,6 +39,15 @@ WRITE_BYTES: Final = 96
 """What each write leaves behind for its undo and its notifications, besides the key's name."""
 UNCHECKED_ELEMENTS_MAX: Final = 16_384
 """More than fit into a reply of the fast path, which asks no budget."""
+_ENCODED_BYTES: Final = 40
+"""A short element in an encoded reply, and again in the client's buffer."""
+_SHORT_BYTES: Final = 16
+"""The length of a string that the sizes above include."""
+_SHARED_BYTES: Final = 255
+"""A string of this length is an object of its own, which a reply shares with its collection."""
+_STRING_COPIES: Final = 3
+_BRANCHED_SHARE: Final = 8
+_BRANCHED_BYTES_MIN: Final = 24 * 1024 * 1024
 _DEFINITIONS_SHARE: Final = 4
 _PREPAID_SHARE: Final = 8
 
@@ -50,67 +62,53 @@ class _Written(NamedTuple):
     length_max: int = -1
 
 
-class Copies:
-    """Counts the values that a request edits where branches share them, because an edit may copy its value first.
-
-    Replicas differ in what they really share, so each value counts once. Measuring takes linear time, and edits in one
-    database copy the data at most once. So those in the ``first`` are measured only if another one follows.
-    """
-
-    __slots__ = ("_edited", "first")
-
-    def __init__(self, first: Database | None) -> None:
-        self.first = first
-        """None once every edit is measured."""
-        self._edited: dict[tuple[Database, bytes], None] = {}
-
-    def add(self, memory: RequestMemory, database: Database, keys: Iterable[bytes]) -> None:
-        """Call this before ``keys`` are edited. Raises LimitError."""
-        if database is not self.first:
-            self._measure_first(memory)
-        for key in keys:
-            if self.first is None and (database, key) not in self._edited:
-                memory.hold(_copy_bytes(database, key))
-            self._edited[database, key] = None
-
-    def share_again(self, memory: RequestMemory) -> None:
-        """Call this before a branch is created or merged, after which another edit copies again. Raises LimitError."""
-        self._measure_first(memory)
-        self._edited.clear()
-
-    def _measure_first(self, memory: RequestMemory) -> None:
-        if self.first is not None:
-            self.first = None
-            for key_ref in self._edited:
-                memory.hold(_copy_bytes(*key_ref))
-
-
 class RequestMemory:
     """The budget of one request: the ``spare`` RAM of the smallest member, plus what is ``free`` under ``maxmemory``."""
 
-    __slots__ = ("copies", "held", "limit", "may_grow", "room", "spare", "tiers", "written")
+    __slots__ = (
+        "copied",
+        "copying",
+        "has_copy_room",
+        "held",
+        "limit",
+        "may_grow",
+        "room",
+        "spare",
+        "tiers",
+        "written",
+    )
 
-    def __init__(self, spare: int, free: int, tiers: bool) -> None:
+    def __init__(self, spare: int, free: int, tiers: bool, has_branches: bool = False) -> None:
         self.spare, self.tiers = spare, tiers
         self.limit, self.room = spare, 0
         """``room`` is the unused part of a share that is held from the start. The first writes of a script only take the
         size of their arguments from it, which scripting/native/calls.c does too.
         """
         self.written: dict[tuple[Database, bytes], _Written] = {}
-        self.renew(free)
+        self.copied: set[tuple[Database, bytes]] = set()
+        self.renew(free, has_branches)
 
-    def renew(self, free: int) -> None:
-        """Begin another request. :attr:`written` must be empty."""
-        self.copies: Copies | None = None
-        self.may_grow = free >= 0 or -free <= self.spare // 2
+    def renew(self, free: int, has_branches: bool) -> None:
+        """Begin another request. :attr:`written` must be empty. See :func:`may_copy` for ``has_branches``."""
+        self.has_copy_room = has_branches
+        self.copying: Database | None = None
+        """The database whose copies have that room."""
+        if self.copied:
+            self.copied.clear()
+        spare = self.spare
+        self.may_grow = free >= 0 or -free <= spare // 2
         """False once data above ``maxmemory`` has taken half of the spare RAM."""
+        if has_branches or (
+            not self.tiers and -free > spare * 3 // 4
+        ):  # the rest is for copies of shared values, or is taken by them
+            spare = max(spare // _BRANCHED_SHARE, min(spare, _BRANCHED_BYTES_MIN))
         if self.tiers:  # the tier keeps the memory full
-            self.held = 0
+            self.limit, self.held = spare, 0
         elif self.may_grow:
-            self.limit = limit = self.spare + free
+            self.limit = limit = spare + free if free >= 0 else max(spare + free, spare // 2)
             self.held = self.room = limit // _PREPAID_SHARE
         else:
-            self.limit, self.held, self.room = self.spare // 2, 0, 0
+            self.limit, self.held, self.room = spare // 2, 0, 0
 
     def require(self, size: int) -> None:
         """Raise LimitError unless ``size`` more bytes fit."""
@@ -140,15 +138,30 @@ class RequestMemory:
                 self.held = held
         return None
 
-    def before_copies(self, database: Database, keys: Iterable[bytes], *, is_declared: bool = True) -> None:
-        """Count keys that are about to be edited where branches share values. Raises LimitError.
+    def require_elements(self, count: int, each: int, collections: Sequence[Any]) -> None:
+        """Raise LimitError unless ``count`` elements fit as objects and in a reply. They are measured only if it matters."""
+        size = count * (each + _ENCODED_BYTES)
+        self.require(size)
+        extra_max = 2 * _SHARED_BYTES * sum([min(count, len(collection)) for collection in collections])
+        if self.held - self.room + size + _STRING_COPIES * extra_max > self.limit:
+            self.require(size + _STRING_COPIES * sum([_extra_bytes(collection, count) for collection in collections]))
 
-        In its first database, a script counts by the keys that it declares, so that its commands may run in C.
+    def before_copies(self, database: Database, keys: Iterable[bytes]) -> None:
+        """Call this before keys are edited in a branch or its parent, which may copy their values. Raises LimitError.
+
+        Edits in one database copy the data at most once, for which :meth:`renew` has left room. Elsewhere each value is
+        charged once, because replicas differ in what they really share.
         """
-        if self.copies is None:
-            self.copies = Copies(database if is_declared else None)
-        if is_declared or database is not self.copies.first:
-            self.copies.add(self, database, keys)
+        if self.has_copy_room:
+            self.has_copy_room, self.copying = False, database
+        for key in () if database is self.copying else keys:
+            if (database, key) not in self.copied:
+                self.hold(_copy_bytes(database, key))
+                self.copied.add((database, key))
+
+    def share_again(self) -> None:
+        """Call this before a branch is created or merged, after which another edit copies again."""
+        self.copying, self.copied = None, set()
 
     def before_write(self, database: Database, key: bytes) -> None:
         """Give up the refund for a value that has been flushed or renamed, because it is still in memory."""
@@ -204,7 +217,12 @@ def new_budget(ctx: Request) -> RequestMemory | None:
     if limits is None or not limits.request_bytes_max or ctx.is_undo:
         return None
     free = 0 if growth is None or growth.ceiling is None else growth.ceiling - growth.grown
-    return RequestMemory(limits.request_bytes_max, free, limits.command_bytes_max > 0)
+    return RequestMemory(limits.request_bytes_max, free, limits.command_bytes_max > 0, may_copy(ctx.keyspace))
+
+
+def may_copy(keyspace: Keyspace) -> bool:
+    """Return whether a request may have to copy values that branches share. It is the same on every replica."""
+    return bool(keyspace.sharing_databases and not keyspace.local and copied_databases(keyspace))
 
 
 def check_growth(memory: RequestMemory | None) -> None:
@@ -223,9 +241,18 @@ def check_definitions(ctx: Request, kind: str, size: Callable[[], int]) -> None:
     if limits is not None and (limit := limits.request_bytes_max // _DEFINITIONS_SHARE) and size() > limit:
         raise LimitError(
             f"all {kind} together would take more than {limit} bytes, the most that the node's RAM can hold, so nothing "
-            "was changed. Remove some, or give the nodes more RAM",
+            "was changed. Remove or shorten some, or give the nodes more RAM",
             code="OOM",
         )
+
+
+def _extra_bytes(collection: Any, count: int) -> int:
+    """Return by how much the strings of a collection's first elements exceed short ones."""
+    columns = (collection, collection.values()) if hasattr(collection, "values") else (collection,)
+    lengths = Counter(len(item) for column in columns for item in islice(column, count) if type(item) is bytes)
+    return sum(
+        [times * (min(size, _SHARED_BYTES) - _SHORT_BYTES) for size, times in lengths.items() if size > _SHORT_BYTES]
+    )
 
 
 def _copy_bytes(database: Database, key: bytes) -> int:

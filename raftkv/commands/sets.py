@@ -129,7 +129,7 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
 )
 def smembers(ctx: Context, argv: Argv) -> Reply:
     members = ctx.db.typed(argv[1], IndexedSet) or ()
-    ctx.require_elements(len(members))
+    ctx.require_elements(len(members), of=(members,))
     return SetReply(members)
 
 
@@ -213,7 +213,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return [b"0", []]
     options = parse_scan_options(ctx, argv[3:])
-    ctx.require_elements(min(options.count, len(members)))
+    ctx.require_elements(min(options.count, len(members)), of=(members,))
     cursor, page = scan(members, cursor, options.count)
     return [b"%d" % cursor, page if options.match is None else list(filter(options.match, page))]
 
@@ -247,7 +247,7 @@ def spop(ctx: Context, argv: Argv) -> Reply:
     members = db.typed(key, IndexedSet)
     if members is None or count == 0:
         return SetReply()
-    ctx.take_elements(min(count, len(members)))
+    ctx.take_elements(min(count, len(members)), of=(members,))
     if count >= len(members):
         db.delete(key)
         return SetReply(members)
@@ -278,7 +278,7 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
     members = ctx.db.typed(argv[1], IndexedSet)
     if members is None:
         return []
-    ctx.require_elements(min(count, len(members)), PAIR_BYTES)
+    ctx.require_elements(min(count, len(members)), PAIR_BYTES, of=(members,))
     picked = list(map(members.at, positions(ctx.rng, len(members), count)))
     check_repeated(count, picked)
     return picked
@@ -296,7 +296,7 @@ def _operands(ctx: Context, keys: list[bytes]) -> list[IndexedSet]:
 def _intersection(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the intersection, in the order of the smallest set (the first such set on a tie)."""
     smallest, *others = sorted(sets, key=len)
-    ctx.require_elements(len(smallest))
+    ctx.require_elements(len(smallest), of=(smallest,))
     common = list(smallest)
     for other in others:
         common = [member for member in common if member in other]
@@ -305,7 +305,7 @@ def _intersection(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
 
 def _union(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the union, in order of first appearance."""
-    ctx.require_elements(sum(map(len, sets)), 2 * ELEMENT_BYTES)
+    ctx.require_elements(sum(map(len, sets)), 2 * ELEMENT_BYTES, of=sets)
     return list(unique(chain.from_iterable(sets)))
 
 
@@ -313,7 +313,7 @@ def _difference(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the members found only in the first set, in that set's order. Each subtraction iterates over the smaller
     side.
     """
-    ctx.require_elements(len(sets[0]), PAIR_BYTES)
+    ctx.require_elements(len(sets[0]), PAIR_BYTES, of=sets[:1])
     rest = unique(sets[0])
     for other in sets[1:]:
         if len(other) < len(rest):

@@ -199,7 +199,7 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
     if options.unsorted:
-        ctx.require_elements(stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES)
+        ctx.require_elements(stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES, of=(value,))
         if kind == "zset":
             span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
             members = [member for member, _ in value.slice(*span)]
@@ -208,7 +208,7 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
-    ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES)
+    ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES, of=(value,))
     ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(ctx, by, value), alpha=alpha))
     if options.descending:
         ordered.reverse()

@@ -24,7 +24,7 @@ from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.index_costs import has_search_indexes
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
-from raftkv.commands.request_memory import RequestMemory, check_growth, new_budget
+from raftkv.commands.request_memory import RequestMemory, check_growth, may_copy, new_budget
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space
@@ -79,10 +79,10 @@ def may_add_data(context: Context, command: Command, argv: Argv) -> bool:
 def charge_copies(context: Context, memory: RequestMemory, argv: Argv) -> None:
     """Charge a script or transaction for the shared values that a command may copy. Raises CommandError."""
     command = lookup(argv)
-    if command.group == "branches" and takes_space(command) and memory.copies is not None:
-        memory.copies.share_again(memory)
+    if command.group == "branches" and takes_space(command):
+        memory.share_again()
     elif keys := _shared_keys(context, command, argv):
-        memory.before_copies(context.db, keys, is_declared=not context.in_script)
+        memory.before_copies(context.db, keys)
 
 
 def _shared_keys(context: Context, command: Command, argv: Argv) -> list[bytes]:
@@ -351,7 +351,9 @@ class GrowthLimit:
                 if meter is None and not self.in_transaction:
                     self.indexed_bytes = 0
             elif not context.is_undo:
-                budget.renew(self.ceiling - self.grown)
+                budget.renew(
+                    self.ceiling - self.grown, bool(context.keyspace.sharing_databases) and may_copy(context.keyspace)
+                )
                 context.memory = budget
         try:
             return script(context, argv)

@@ -330,7 +330,9 @@ class Runner:
                 keyspace.reads_only = argv[0] in self._reads or (
                     argv[0] not in self._direct and "readonly" in lookup(argv).flags
                 )
-                if (memory := context.memory) is not None and (keyspace.sharing_databases or memory.copies):
+                if (memory := context.memory) is not None and (
+                    keyspace.sharing_databases or memory.copying is not None or memory.copied
+                ):
                     charge_copies(context, memory, argv)
             if (limits := keyspace.job_limits) is not None and limits.command_bytes_max and len(argv) > 3:
                 admit_values(context, argv)

@@ -222,7 +222,7 @@ def hgetall(ctx: Context, argv: Argv) -> Reply:
 
 def _all_fields(ctx: Context, key: bytes, each: int) -> HashValue | LiveFields:
     fields = fields_at(ctx, key)
-    ctx.require_elements(len(fields), each)
+    ctx.require_elements(len(fields), each, of=(fields,))
     return fields
 
 
@@ -324,7 +324,7 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     fields = fields_at(ctx, argv[1])
     if not fields or count == 0:
         return []
-    ctx.require_elements(min(count, len(fields)), PAIR_BYTES)
+    ctx.require_elements(min(count, len(fields)), PAIR_BYTES, of=(fields,))
     picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)
     if not with_values:

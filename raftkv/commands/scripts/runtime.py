@@ -150,7 +150,7 @@ class ScriptRuntime:
         self.engine.budget = ctx.memory
         try:
             if ctx.keyspace.sharing_databases and not reads and ctx.memory is not None and ctx.shares_values:
-                ctx.memory.before_copies(ctx.db, argv[3 : 3 + count])
+                ctx.memory.before_copies(ctx.db, ())  # so that its commands there may run in C
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
@@ -225,7 +225,7 @@ class ScriptRuntime:
         states = None if keyspace.slot_states is None else self._slot.states
         writes = db.size > 0 and not self._read_only
         if keyspace.sharing_databases and (memory := ctx.memory) is not None:  # C does not count copies
-            writes &= (memory.copies is not None and memory.copies.first is db) or not ctx.shares_values
+            writes &= memory.copying is db or not ctx.shares_values
         parts = database_parts(db, [], states, writes, FAST_REPLY_BYTES_MAX)
         if parts is None:
             parts = db._fast_path_args([], states, writes=writes)

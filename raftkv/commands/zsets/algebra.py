@@ -213,7 +213,7 @@ Fold: TypeAlias = Callable[[Request], Folded]
 def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
     sizes = [*map(len, request.inputs)]
     most = sum(sizes) if fold is _union else min(sizes) if fold is _intersection else sizes[0]
-    ctx.require_elements(most, PAIR_BYTES + ELEMENT_BYTES)
+    ctx.require_elements(most, PAIR_BYTES + ELEMENT_BYTES, of=request.inputs)
     return fold(request)
 
 

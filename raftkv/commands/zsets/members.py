@@ -345,7 +345,7 @@ def zlexcount(ctx: Context, argv: Argv) -> Reply:
 def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) -> list[tuple[bytes, float]]:
     """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
     count = min(count, size := len(zset))
-    ctx.take_elements(count, PAIR_BYTES)
+    ctx.take_elements(count, PAIR_BYTES, of=(zset,))
     popped = zset.pop_span(0, count) if lowest else zset.pop_span(size - count, size)[::-1]
     if popped:
         ctx.db.touch_or_drop(key, zset)
@@ -438,7 +438,7 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     if zset is None or count == 0:
         return []
-    ctx.require_elements(min(count, len(zset)), PAIR_BYTES)
+    ctx.require_elements(min(count, len(zset)), PAIR_BYTES, of=(zset,))
     # A small sorted set is sorted anew for each query by rank.
     at = zset.slice(0, len(zset)).__getitem__ if len(zset) <= SMALL_MAX else zset.at
     entries = list(map(at, positions(ctx.rng, len(zset), count)))

@@ -109,7 +109,7 @@ class Query:
                     start, stop = (start, max(stop - skip, start)) if reverse else (min(start + skip, stop), stop)
             if 0 <= self.limit < stop - start:
                 start, stop = (stop - self.limit, stop) if reverse else (start, start + self.limit)
-        ctx.require_elements(stop - start, PAIR_BYTES)
+        ctx.require_elements(stop - start, PAIR_BYTES, of=(zset,))
         found = zset.slice(start, stop)
         return found[::-1] if reverse else found
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.commands.request_memory import RequestMemory
 from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN
 from raftkv.machine.memory import ceiling_group, jobs_group
@@ -22,7 +23,7 @@ VALUES = {
     "string": (["SET", "k", PART * 30], "APPEND k a"),
     "document": (["JSON.SET", "k", "$", f'["{PART * 30}"]'], "JSON.ARRAPPEND k $ 1"),
 }
-"""A value of which three copies fit into the budget, and an edit."""
+"""A value of which three copies fit into the budget, and an edit. The first database has room outside it."""
 
 
 def with_branches(fill, budget=BUDGET):
@@ -58,9 +59,9 @@ def test_edits_in_too_many_branches_are_rolled_back(run, name, has_restarted):
     if has_restarted:
         node.restart()
     before = [node.read("DUMP k", database=number) for number in range(6)]
-    assert "OOM this request needs more than" in error_of(run(node, in_databases(4, edit)))
+    assert "OOM this request needs more than" in error_of(run(node, in_databases(5, edit)))
     assert [node.read("DUMP k", database=number) for number in range(6)] == before
-    assert not isinstance(run(node, in_databases(3, edit)), CommandError)
+    assert not isinstance(run(node, in_databases(4, edit)), CommandError)
     assert not isinstance(run(node, in_databases(6, edit), version=V10), CommandError)
 
 
@@ -71,10 +72,31 @@ def test_one_database_and_deletions_cost_nothing(run):
         assert not isinstance(run(node, lines), CommandError)
 
 
-def test_a_script_that_begins_elsewhere_pays_for_keys_that_it_does_not_declare():
+def test_a_script_that_begins_elsewhere_pays_only_from_its_second_database():
     node = with_branches(VALUES["set"][0])
-    assert error_of(in_script(node, in_databases(4, "SADD k a"), database=9)).startswith("OOM this request")
-    assert in_script(node, in_databases(3, "SADD k a"), database=9) is None
+    assert error_of(in_script(node, in_databases(5, "SADD k a"), database=9)).startswith("OOM this request")
+    node = with_branches(VALUES["set"][0], BUDGET // 10)
+    assert in_script(node, in_databases(1, "SADD k a"), database=9) is None
+
+
+def test_a_branch_reserves_most_of_the_budget_for_copies():
+    node, grow = Node(["SADD", "k", "a"]), script("return redis.call('SETRANGE', 'long', 40000000, 'x')")
+    node.apply_group(ceiling_group(0, 50_000))
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, 128 << 20)))
+    replies = node.apply(script("return 1"), "BRANCH.CREATE b", grow, "BRANCH.DROP b", grow)
+    assert error_of(replies[2]).startswith("OOM this request needs more than 25")
+    assert replies[4] == 40_000_001
+
+
+def test_reads_get_little_once_copies_have_taken_the_spare_ram():
+    assert [RequestMemory(128 << 20, -above << 20, False).limit >> 20 for above in (0, 70, 120)] == [128, 64, 12]
+
+
+def test_a_copy_of_a_shared_value_must_fit_beside_the_copy_that_unshares_it():
+    node = with_branches(VALUES["set"][0], BUDGET // 10)
+    assert error_of(node.write("COPY k other")).startswith("OOM this request")
+    node.write(VALUES["set"][0], database=8)
+    assert node.write("COPY k other", database=8) == 1
 
 
 def test_each_script_begins_anew():

@@ -101,6 +101,24 @@ def test_the_elements_of_a_reply_leave_room_for_its_encoding(call):
     assert accepted
 
 
+@pytest.mark.parametrize(
+    ("fill", "call"),
+    [
+        ("RPUSH k #", "LRANGE k 0 -1"),
+        ("RPUSH k #", "LPOP k 99999"),
+        ("SADD k #", "SMEMBERS k"),
+        ("HSET k # #", "HGETALL k"),
+        ("ZADD k 1 #", "ZRANGE k 0 -1"),
+    ],
+)
+@pytest.mark.parametrize("size", [10, 200])
+def test_long_elements_count_with_their_length(fill, call, size):
+    name, key, *row = fill.split()
+    node = Node([name, key, *(word.replace("#", f"{at:0{size}}") for at in range(17_000) for word in row)])
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, 6_000_000)))
+    assert isinstance(node.write(call), CommandError) == (size == 200)
+
+
 def compressed_zeros(repeats):
     body = b"\0\0" + b"\xe0\xff\0" * repeats  # one literal byte, and back references of 264
     return with_footer(b"\0\xc3" + length(len(body)) + length(1 + 264 * repeats) + body)
