@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import struct
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from copy import copy
 from decimal import Context, Decimal
 from typing import Final, Self
 
+from raftkv.store.pieces import Joining
 from raftkv.store.probabilistic.pages import Pages
 from raftkv.util.undo import Journaled, UndoLog
 
@@ -48,6 +50,19 @@ class Sketch(Journaled, ABC):
     @abstractmethod
     def from_header(cls, header: bytes) -> Self:
         """Return a value with empty tables. Raises ValueError or struct.error if the header is invalid."""
+
+    def header_chunks(self) -> Iterable[bytes]:
+        """Return :meth:`header` in parts. A subclass whose header can be large overrides this and the next two."""
+        return [self.header()]
+
+    def split_header(self) -> Iterable[bytes]:
+        """Return the pieces that a snapshot has before those of the tables."""
+        return [self.header()]
+
+    @classmethod
+    def join_header(cls) -> Joining[Self]:
+        """Like :meth:`from_header`, for the output of :meth:`split_header`."""
+        return cls.from_header((yield))
 
     @property
     def table_bytes(self) -> int:

@@ -7,10 +7,12 @@ other with the probability ``decay`` to the power of the count, and takes the bu
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
+from itertools import chain
 from typing import Final, NamedTuple, Self
 
+from raftkv.store.pieces import Joining, pack_rows, unpack_rows
 from raftkv.store.probabilistic.hashing import row_hashes
 from raftkv.store.probabilistic.pages import OFFSET_MASK, PAGE_BITS
 from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, require
@@ -74,10 +76,33 @@ class TopK(Sketch):
         self._size += ENTRY_BYTES * len(heap) + sum(map(len, self._places))
 
     def header(self) -> bytes:
-        rows = [_HEADER.pack(len(self.heap), self.width, self.depth, self.decay)]
-        for frequency, fingerprint, item in self.heap:
-            rows += _ENTRY.pack(frequency, fingerprint, -1 if item is None else len(item)), item or b""
-        return b"".join(rows)
+        return b"".join(self.header_chunks())
+
+    def header_chunks(self) -> Iterator[bytes]:
+        yield self._dimensions()
+        yield from chain.from_iterable(zip(*self._columns(), strict=True))
+
+    def split_header(self) -> Iterator[bytes]:
+        yield self._dimensions()
+        yield from pack_rows(*self._columns())
+
+    def _dimensions(self) -> bytes:
+        return _HEADER.pack(len(self.heap), self.width, self.depth, self.decay)
+
+    def _columns(self) -> tuple[Iterator[bytes], Iterator[bytes]]:
+        numbers = (_ENTRY.pack(count, mark, -1 if item is None else len(item)) for count, mark, item in self.heap)
+        return numbers, (entry.item or b"" for entry in self.heap)
+
+    @classmethod
+    def join_header(cls) -> Joining[Self]:
+        k, width, depth, decay = _HEADER.unpack((yield))
+        heap = []
+        while piece := (yield):
+            for numbers, item in zip(*unpack_rows(piece, 2), strict=True):
+                frequency, fingerprint, size = _ENTRY.unpack(numbers)
+                heap.append(Entry(frequency, fingerprint, None if size < 0 else item))
+        require(len(heap) == k, "its heap has the wrong size")
+        return cls(heap, width, depth, decay)
 
     @classmethod
     def from_header(cls, header: bytes) -> Self:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import ClassVar, Final, TypeAlias, TypeVar
 
-from raftkv.store.pieces import Joining
+from raftkv.store.pieces import Joining, Part, joined
 from raftkv.store.probabilistic import bloom, cuckoo, top_k
 from raftkv.store.probabilistic.bloom import BloomFilter, SubFilter
 from raftkv.store.probabilistic.count_min import CountMinSketch
@@ -159,11 +159,11 @@ class ProbabilisticType(ValueType[_S]):
         return value
 
     def split(self, value: _S, /) -> Iterator[bytes]:
-        yield value.header()
+        yield from value.split_header()
         yield from (bytes(page) for table in value.tables for page in table.pages)
 
     def join(self) -> Joining[_S]:
-        value: _S = self.value_class.from_header((yield))
+        value: _S = yield from self.value_class.join_header()
         for table in value.tables:
             for at in range(0, table.size, PAGE_BYTES):
                 page = yield
@@ -171,8 +171,8 @@ class ProbabilisticType(ValueType[_S]):
                 table.write(at, page)
         return value
 
-    def digest_parts(self, value: _S, /) -> list[bytes]:
-        return [value.header(), *(table.digest() for table in value.tables)]
+    def digest_parts(self, value: _S, /) -> list[Part]:
+        return [joined(value.header_chunks), *(table.digest() for table in value.tables)]
 
     def measure_memory(self, value: _S, _samples: int, /) -> int:
         return len(value)

@@ -137,6 +137,7 @@ LARGE = {
         [b"VADD", b"k", b"VALUES", b"1", b"1", name, b"SETATTR", b'"%b"' % name] for name in names(1000, 10_000)
     ],
     "filter": lambda: [f"BF.RESERVE k 0.01 {15 * MIB}"],
+    "top-k": lambda: ["TOPK.RESERVE k 2000 20000 4 0.9", *([b"TOPK.ADD", b"k", name] for name in names(2000, 10_000))],
 }
 
 
