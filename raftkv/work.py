@@ -145,6 +145,11 @@ class WorkBudget:
         if (rounded := self._produced & -_CHECKED_BYTES) > before and self._ctx is not None:
             self._ctx.require_memory(rounded)
 
+    def require(self, size: int) -> None:
+        """Raise LimitError unless ``size`` bytes fit into the request's memory besides what has been produced."""
+        if self._ctx is not None:
+            self._ctx.require_memory(self._produced + size)
+
     def charge(self, units: int) -> None:
         """Count work that cannot be refused. If it does not fit, the next :meth:`spend` fails."""
         self.left -= units

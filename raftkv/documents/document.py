@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
+from operator import mul
 from typing import Any, Final, cast
 
 from raftkv.documents import pieces, text
@@ -25,6 +27,8 @@ ABSENT: Final = object()
 
 _TEXT, _TREE = b"t", b"T"
 _DOCUMENT_BYTES, _TREE_BYTES = 48, 240
+_SMALL_BYTES: Final = 16 * 1024
+"""A tree with no more memory has a text of at most 2 MiB, however often its names repeat."""
 _STEP_BYTES: Final = 250
 """The memory of a logged edit, without the value that it removed."""
 
@@ -96,6 +100,10 @@ class _Tree(Journaled):
     @property
     def strings(self) -> int:
         return self._strings + len(self._names)
+
+    @property
+    def name_characters(self) -> int:
+        return sum(map(mul, map(len, self._refcounts), self._refcounts.values()))
 
     def save(self, log: UndoLog) -> bool:
         if self._before is None:
@@ -235,8 +243,30 @@ class Document:
         """The number of bytes of text that :meth:`open` has to parse."""
         return len(self._form) if isinstance(self._form, bytes) else 0
 
+    @property
+    def unshared_bytes(self) -> int:
+        """The memory if objects did not share their names, which bounds the characters. O(N) for N distinct names."""
+        form, memory = self._form, self.memory
+        return memory if isinstance(form, bytes) or memory <= _SMALL_BYTES else memory + form.name_characters
+
+    def is_longer_than(self, length: int) -> bool:
+        """Return whether :meth:`text` is longer than ``length``, without writing much more than that."""
+        if self.unshared_bytes <= length:
+            return len(self.text()) > length
+        return any(total > length + len(_TREE) for total in accumulate(map(len, self.split())))
+
+    def write(self, part: Any, require: Callable[[int], object], at_once: Callable[[Any], bytes] = text.write) -> bytes:
+        """Serialize a value from :meth:`open` for a reply, as :func:`raftkv.documents.pieces.write` does."""
+        if isinstance(form := self._form, bytes) or form.memory <= _SMALL_BYTES:
+            return at_once(part)
+        return pieces.write(part, require, self.unshared_bytes if part is form.box[0] else 0, at_once)
+
+    def text_within(self, require: Callable[[int], object]) -> bytes:
+        """Like :meth:`text`, within the memory that ``require`` grants. Raises LimitError."""
+        return self._form if isinstance(self._form, bytes) else self.write(self._form.box[0], require)
+
     def text(self) -> bytes:
-        """Return the whole document as JSON text."""
+        """Return the whole document as JSON text, which can take far more memory than the document."""
         return self._form if isinstance(self._form, bytes) else text.write(self._form.box[0])
 
     def open(self) -> list[Any]:

@@ -7,12 +7,19 @@ colon, or one of the characters ``[]{}",``. No piece of one kind can be mistaken
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
+from io import BytesIO
 from typing import Any, Final
 
 from raftkv.documents import text
+from raftkv.errors import LimitError
 
 PIECE_BYTES: Final = 256 * 1024
 _VALUE_BYTES: Final = 16
+_EXPANSION_MAX: Final = 40
+"""The memory of writing a character at once: an escape has six, and the text takes up to four bytes for each, and copies."""
+_UNKNOWN_SIZE: Final = 1 << 50
+_SPLIT_TYPES: Final = frozenset({str, list, dict})
 _CLOSING: Final = {b"[": b"]", b"{": b"}", b'"': b'"'}
 
 
@@ -28,6 +35,26 @@ def _size(value: Any) -> int:
                 break
             found += item if kind is list else (*item, *item.values())
     return size
+
+
+def write(
+    value: Any, require: Callable[[int], object], size: int = 0, at_once: Callable[[Any], bytes] = text.write
+) -> bytes:
+    """Serialize a value. Unless it is small, first pass the memory for that to ``require``, which raises LimitError.
+
+    Pieces are several times slower, so they are used only if the worst case does not fit. ``size`` is an upper bound on
+    the value's characters, if one is known.
+    """
+    if type(value) not in _SPLIT_TYPES or (size or _size(value)) <= PIECE_BYTES:
+        return at_once(value)
+    with suppress(LimitError):
+        require(_EXPANSION_MAX * (size or _UNKNOWN_SIZE))
+        return at_once(value)
+    written = BytesIO()  # which grows in place, and gives up its buffer without a copy
+    for piece in split(value):
+        require(text.REPLY_COPIES * (written.tell() + len(piece)))
+        written.write(piece)
+    return written.getvalue()
 
 
 def split(value: Any) -> Iterator[bytes]:

@@ -18,7 +18,9 @@ from raftkv.errors import CommandError
 from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 PIECE_BYTES: Final = 120
-"""The memory of each piece of a reply until the pieces are joined, besides two copies of its text."""
+"""The memory of each piece of a reply until the pieces are joined, besides the copies of its text."""
+REPLY_COPIES: Final = 2
+_RUN_CHARACTERS: Final = 64 * 1024
 DEPTH_MAX: Final = 128
 """The maximum nesting depth of arrays and objects, as in RedisJSON."""
 INTEGERS: Final = range(-(2**63), 2**64)
@@ -109,6 +111,19 @@ def write(value: Any) -> bytes:
     return b"%d" % value if type(value) is int else _encode(value).encode()
 
 
+def utf8_length(string: str) -> int:
+    """Return the length of a string in UTF-8, without encoding all of it at once."""
+    if string.isascii():
+        return len(string)
+    return sum([len(string[at : at + _RUN_CHARACTERS].encode()) for at in range(0, len(string), _RUN_CHARACTERS)])
+
+
+def _require_string(string: str, work: WorkBudget) -> None:
+    """Raise LimitError unless there is room to write a long string at once."""
+    length = sum([len(write(string[at : at + _RUN_CHARACTERS])) for at in range(0, len(string), _RUN_CHARACTERS)])
+    work.require(length * (REPLY_COPIES if string.isascii() else 5))  # four bytes for each character, and the UTF-8
+
+
 class Layout(NamedTuple):
     """The formatting options of JSON.GET: the indent per level, the line ending, and the text after a colon."""
 
@@ -122,15 +137,17 @@ class Layout(NamedTuple):
 
     def _pieces(self, value: Any, margin: bytes, work: WorkBudget) -> Iterator[bytes]:
         if type(value) not in (dict, list) or not value:
+            if type(value) is str and len(value) > _RUN_CHARACTERS:
+                _require_string(value, work)
             text = write(value)
-            work.produce(1 + len(text) // BYTES_PER_UNIT, PIECE_BYTES + 2 * len(text))
+            work.produce(1 + len(text) // BYTES_PER_UNIT, PIECE_BYTES + REPLY_COPIES * len(text))
             yield text
             return
         inner, is_object = margin + self.indent, type(value) is dict
         yield b"{" if is_object else b"["
         for at, item in enumerate(value):
             head = (b"," if at else b"") + inner + (write(item) + b":" + self.space if is_object else b"")
-            work.produce(1 + len(head) // BYTES_PER_UNIT, PIECE_BYTES + 2 * len(head))
+            work.produce(1 + len(head) // BYTES_PER_UNIT, PIECE_BYTES + REPLY_COPIES * len(head))
             yield head
             yield from self._pieces(value[item] if is_object else item, inner, work)
         yield margin + (b"}" if is_object else b"]")

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from raftkv.documents.document import Document
 from raftkv.errors import ColdReadError
 from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import is_cold
@@ -161,5 +162,11 @@ class Recorder:
         self.work_left -= memory // _BYTES_PER_WORK + (len(value) if has_elements else 0)
         if memory > _MEMORY_BYTES_MAX:
             return None
+        if (
+            type(value) is Document
+            and value.unshared_bytes > _MEMORY_BYTES_MAX
+            and value.is_longer_than(PACKED_BYTES_MAX)
+        ):
+            return None  # its text repeats long names
         packed = value_type_of(value).pack(value)
         return packed if len(packed) <= PACKED_BYTES_MAX else None

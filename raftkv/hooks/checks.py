@@ -66,7 +66,7 @@ def why_unchecked(value: Any) -> str | None:
         return "the fields of a checked hash cannot have a TTL, because their expiry would change it unchecked"
     if is_container(value):
         return f"a checked key can hold at most {ELEMENTS_MAX} elements" if len(value) > ELEMENTS_MAX else None
-    if len(value) > VALUE_BYTES_MAX and (type(value) is not Document or len(value.text()) > VALUE_BYTES_MAX):
+    if len(value) > VALUE_BYTES_MAX and (type(value) is not Document or value.is_longer_than(VALUE_BYTES_MAX)):
         return f"a checked key can hold at most {VALUE_BYTES_MAX} bytes"
     return None
 

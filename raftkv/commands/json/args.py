@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftkv.commands.args import wrong_arity
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import UNCHECKED_ELEMENTS_MAX
-from raftkv.documents import text
+from raftkv.documents import pieces, text
 from raftkv.documents.document import Document, Edit
 from raftkv.documents.evaluator import Location
 from raftkv.documents.paths import Path, parse_path
@@ -66,12 +66,12 @@ def parse_value(ctx: Context, raw: bytes) -> Any:
     return text.parse(raw) if len(raw) <= UNCHECKED_ELEMENTS_MAX else next(parse_values(ctx, (raw,)))
 
 
-def serialize_metered(value: Any, work: WorkBudget) -> bytes:
+def serialize_metered(value: Any, work: WorkBudget, document: Document | None = None) -> bytes:
     """Serialize a JSON value for a reply, and charge its size to the command's ``work`` budget. The charge is needed
-    because a reply may repeat one large value many times.
+    because a reply may repeat one large value many times. Giving its ``document`` saves measuring a value.
     """
-    found = text.write(value)
-    work.produce(2 + len(found) // BYTES_PER_UNIT, text.PIECE_BYTES + 2 * len(found))
+    found = pieces.write(value, work.require) if document is None else document.write(value, work.require)
+    work.produce(2 + len(found) // BYTES_PER_UNIT, text.PIECE_BYTES + text.REPLY_COPIES * len(found))
     return found
 
 

@@ -52,29 +52,38 @@ def _expect(path: Path, values: list[Any], kind: type) -> None:
         raise wrong_type_error(text.TYPE_NAMES[kind], values[0])
 
 
+def _string_units(string: str) -> int:
+    return 1 + len(string) // (4 * BYTES_PER_UNIT)
+
+
 def _utf8(string: str, work: WorkBudget) -> bytes:
-    work.produce(1 + len(string) // (4 * BYTES_PER_UNIT), ELEMENT_BYTES + len(string))
+    work.produce(_string_units(string), ELEMENT_BYTES + text.REPLY_COPIES * text.utf8_length(string))
     return string.encode()
 
 
+def _utf8_length(string: str, work: WorkBudget) -> int:
+    work.produce(_string_units(string), ELEMENT_BYTES)
+    return text.utf8_length(string)
+
+
 # ------------------------------------------------------------------ as text
-def _as_array(values: list[Any], work: WorkBudget) -> bytes:
-    return b"[%b]" % b",".join([serialize_metered(value, work) for value in values])
+def _as_array(values: list[Any], work: WorkBudget, document: Document) -> bytes:
+    return b"[%b]" % b",".join([serialize_metered(value, work, document) for value in values])
 
 
 def text_at(document: Document, path: Path, work: WorkBudget) -> bytes | None:
     """Return the JSON.GET reply for one path, or None if a legacy path matches nothing."""
     if not path.segments:
         work.spend(1)
-        whole = document.text()
-        work.produce(0, len(whole))
+        whole = document.text_within(work.require)
+        work.produce(0, text.REPLY_COPIES * len(whole))
         work.charge(len(whole) // BYTES_PER_UNIT)  # so that a single document of any size can be read
         return whole if path.legacy else b"[%b]" % whole
     work.spend(document.parsed_bytes // BYTES_PER_UNIT)
     locations = path.find(document.open(), work)
     if path.legacy:
-        return serialize_metered(locations[0].value, work) if locations else None
-    return _as_array([location.value for location in locations], work)
+        return serialize_metered(locations[0].value, work, document) if locations else None
+    return _as_array([location.value for location in locations], work, document)
 
 
 def _parse_get(ctx: Context, argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
@@ -126,7 +135,7 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
     if layout:
         return text.Layout(**layout).write(found if len(paths) > 1 else found[paths[0].given], work)
     write = serialize_metered if legacy else _as_array
-    return b"{%b}" % b",".join([text.write(name) + b":" + write(item, work) for name, item in found.items()])
+    return b"{%b}" % b",".join([text.write(name) + b":" + write(item, work, document) for name, item in found.items()])
 
 
 @command(
@@ -236,7 +245,7 @@ def json_strlen(ctx: Context, argv: Argv) -> Reply:
     if values is None:
         return _missing_key_reply(path)
     _expect(path, values, str)
-    return _path_reply(path, [len(_utf8(value, work)) if type(value) is str else None for value in values])
+    return _path_reply(path, [_utf8_length(value, work) if type(value) is str else None for value in values])
 
 
 @command("JSON.ARRLEN", version=3, summary="Get the lengths of the arrays at a path.", **_LENGTH)
@@ -328,7 +337,8 @@ def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
     if not path.segments:
         return _path_reply(path, [ctx.db.get(argv[2]).memory])
     for value in values:
-        work.spend(len(serialize_metered(value, work)) // 4)
+        work.spend(len(written := serialize_metered(value, work)) // 4)
+        work.require(text.parsed_bytes(written))  # for the copy below
     return _path_reply(path, [Document.of(value).memory for value in values])
 
 

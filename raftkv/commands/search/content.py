@@ -115,7 +115,7 @@ class Documents:
         self._in_arrays = dialect >= 3
         self._is_verbatim = index.schema.format == 1
         # msgspec is six times faster, but may spell an exponent differently from one of its releases to the next.
-        self._write = text.write if node is None or self._is_verbatim else encode_json
+        self._at_once = text.write if node is None or self._is_verbatim else encode_json
 
     def load_values(self, rows: list[Row], columns: Mapping[bytes, Column], work: WorkBudget) -> None:
         """Give the rows values for the steps to read."""
@@ -170,7 +170,7 @@ class Documents:
             walk.work.spend(1 + min(length, largest) // BYTES_PER_UNIT)
             size, largest = size + length, max(length, largest)
         if content.is_whole:
-            fields = {b"$": self._whole(walk.load(row.key))} if schema.on_json else walk.load(row.key)
+            fields = {b"$": self._whole(row.key, walk)} if schema.on_json else walk.load(row.key)
             walk.work.spend(len(fields))
             for name, stored in fields.items():
                 if name not in row.values and name != schema.payload_field:
@@ -181,8 +181,14 @@ class Documents:
             size += size_of(row.payload)
         return size
 
-    def _whole(self, document: Document) -> bytes:
-        written = document.text() if document.parsed_bytes else self._write(document.open()[0])
+    def _write(self, item: Any, key: bytes, walk: _Walk) -> bytes:
+        written: bytes = walk.load(key).write(item, walk.work.require, self._at_once)
+        walk.work.produce(0, text.REPLY_COPIES * len(written))
+        return written
+
+    def _whole(self, key: bytes, walk: _Walk) -> bytes:
+        document = walk.load(key)
+        written: bytes = document.text() if document.parsed_bytes else self._write(document.open()[0], key, walk)
         return b"[%b]" % written if self._in_arrays else written
 
     def _reader(self, column: Column, walk: _Walk) -> _Reader:
@@ -223,19 +229,21 @@ class Documents:
 
         def read(key: bytes) -> _Loaded | None:
             if not path.segments:
-                return _Loaded(self._whole(walk.load(key)))
+                return _Loaded(self._whole(key, walk))
             items = [location.value for location in path.find(walk.open(key), walk.work)]
             if not items or (items[0] is None and self._is_verbatim and not in_arrays):
                 return None
             item, is_container = items[0], type(items[0]) in (list, dict)
+            if type(item) is str:
+                walk.work.produce(0, text.REPLY_COPIES * text.utf8_length(item))
             if not in_arrays or (is_sortable and len(items) == 1 and not is_container):
                 if is_container:
-                    return _Loaded(self._write(item))
+                    return _Loaded(self._write(item, key, walk))
                 is_exact = self._is_verbatim and type(item) in (int, float)
-                return _Loaded(from_json(item), self._write(item) if is_exact else None)
-            texts = [self._write(item)]
+                return _Loaded(from_json(item), self._at_once(item) if is_exact else None)
+            texts = [self._write(item, key, walk)]
             for other in items[1:]:
-                texts.append(self._write(other))
+                texts.append(self._write(other, key, walk))
                 walk.work.produce(1 + len(texts[-1]) // BYTES_PER_UNIT)
             return _Loaded(texts[0] if is_container else from_json(item), b"[%b]" % b",".join(texts))
 

@@ -52,7 +52,9 @@ def payload(value: Any, require: Callable[[int], object] = int) -> bytes:
     value_type = value_type_of(value)
     parts = [bytes([value_type.rdb_type]), *value_type.write_rdb(value)]
     require(3 * sum(map(len, parts)))  # the copies below
-    return with_footer(b"".join(parts), value_type.rdb_version)
+    body = b"".join(parts)
+    del parts  # which may be a fourth copy
+    return with_footer(body, value_type.rdb_version)
 
 
 def dump(

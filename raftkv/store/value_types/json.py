@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 from raftkv.documents import text
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
-from raftkv.store.pieces import Joining, Part, joined
+from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import ValueType
 from raftkv.store.value_types.registry import register
@@ -68,6 +68,9 @@ class JsonType(ValueType[Document]):
     def unpack(self, raw: bytes, /) -> Document:
         return Document.unpack(raw)
 
+    def is_large(self, value: Document, large_bytes: float = LARGE_BYTES, /) -> bool:
+        return value.unshared_bytes > large_bytes
+
     def split(self, value: Document, /) -> Iterator[bytes]:
         return value.split()
 
@@ -76,7 +79,7 @@ class JsonType(ValueType[Document]):
 
     def digest_parts(self, value: Document, /) -> list[Part]:
         # A value that can be spilled is hashed on the event loop, and splitting a document is several times slower.
-        return [value.pack() if len(value) <= self.spill_length_max else joined(value.split)]
+        return [value.pack() if value.unshared_bytes <= self.spill_length_max else joined(value.split)]
 
     def measure_memory(self, value: Document, _samples: int, /) -> int:
         return value.memory - _STR_SIZE_DELTA * value.strings
