@@ -27,7 +27,7 @@ from raftkv.commands.json.args import (
 from raftkv.commands.json.reads import as_number
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth
-from raftkv.documents import powers, text
+from raftkv.documents import pieces, powers, text
 from raftkv.documents.document import Edit
 from raftkv.documents.evaluator import NUMBERS, Location
 from raftkv.documents.paths import Path, parse_path
@@ -145,9 +145,15 @@ def json_strappend(ctx: Context, argv: Argv) -> Reply:
     if type(tail) is not str:
         raise wrong_type_error("string", tail)
 
-    def plan(location: Location, _work: WorkBudget) -> Planned:
-        longer = location.value + tail
-        return len(longer.encode()), [replace_edit(location, longer)]
+    def plan(location: Location, work: WorkBudget) -> Planned:
+        head = location.value
+        # One wide character makes Python store all of them in four bytes.
+        size = (len(head) + len(tail)) * (1 if head.isascii() and tail.isascii() else 4)
+        work.produce(0, size)
+        if size > pieces.PIECE_BYTES:
+            ctx.hold_memory(size)  # an undo log keeps several versions
+        longer = head + tail
+        return text.utf8_length(longer), [replace_edit(location, longer)]
 
     return _change(ctx, argv[1], path, (str,), plan, argv[-1:])
 

@@ -140,3 +140,18 @@ def test_a_payload_that_does_not_fit_is_refused_before_it_is_written(kind):
     node = limited(*OTHER_TYPES[kind]())
     assert_refused_early(node, "DUMP k")
     assert type(node.write("DUMP k", version=V10)) is bytes
+
+
+@pytest.mark.parametrize(("length", "tail"), [(MIB, "😀"), (10 * MIB, "a")])
+def test_appending_to_a_string_needs_room_for_the_result(length, tail):
+    node, call = limited(stored("a" * length)), ["JSON.STRAPPEND", "d:1", ".outer[0]", json.dumps(tail)]
+    assert_refused_early(node, call)
+    assert node.write(call, version=V10) == length + len(tail.encode())
+
+
+def test_a_script_is_charged_for_the_versions_of_a_long_string_that_it_may_have_to_restore():
+    node = limited(stored("a" * MIB))
+    script = """for _ = 1, ARGV[1] do redis.call('JSON.STRAPPEND', KEYS[1], '.outer[0]', '"a"') end"""
+    assert "this request needs more than" in str(node.write(["EVAL", script, 1, "d:1", 4]))
+    assert node.write(["EVAL", script, 1, "d:1", 1]) is None
+    assert node.write("JSON.STRLEN d:1 .outer[0]") == MIB + 1
