@@ -78,7 +78,7 @@ def test_a_transaction_cannot_outgrow_its_budget():
 
 
 @pytest.mark.parametrize(
-    ("write", "call"), [("SADD {} {}", "'SUNION', 0, 1, 2"), ("JSON.SET {} $ '\"{}\"'", "'JSON.MGET', 0, 1, 2, '$'")]
+    ("write", "call"), [("SADD {} {}", "'SUNION', 0, 1, 2"), ("JSON.SET {} $ '\"{}\"'", "'JSON.MGET', 0, 1, 2, '$.a'")]
 )
 def test_with_tiering_a_script_counts_the_real_size_of_the_values_that_it_holds(write, call):
     node = limited(*(write.format(number, "x" * 40 * KIB) for number in range(3)), tiers=True)
