@@ -111,6 +111,8 @@ def pack(key: bytes, value: Any) -> Packed | None:
         return None
     value_type = BY_CLASS[type(value)]
     try:
+        if type(value) is not bytes and value_type.is_large(value, RECORD_BYTES_MAX):
+            return None  # packing it only to learn its size could exhaust the RAM
         packed = Packed(key, value_type.number, value_type.pack(value), len(value), value_digest(value))
     except Exception:  # noqa: BLE001 -- a value corrupted by a bug may raise anything; the next snapshot reports it
         return None

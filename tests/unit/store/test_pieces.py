@@ -15,7 +15,7 @@ from raftkv.documents.document import Document
 from raftkv.errors import InvariantError
 from raftkv.fast import FORM
 from raftkv.store import consumers, pieces
-from raftkv.store.cold import ColdStore, Placement, is_cold, value_digest
+from raftkv.store.cold import ColdStore, Placement, is_cold, pack, value_digest
 from raftkv.store.dump import CHUNK_BYTES, dump
 from raftkv.store.dump_format import FRAME
 from raftkv.store.loader import load
@@ -179,3 +179,11 @@ def test_a_tiered_follower_without_free_memory_does_not_move_large_values():
     keyspace = Node(*([b"SET", b"{k}%d" % number, bytes(5 * MIB)] for number in range(3))).machine.keyspace
     loaded = load(dump(keyspace), Placement(store, 0, pinned_bytes=8 * MIB))
     assert [is_cold(loaded[0].stored(b"{k}%d" % number)) for number in range(3)] == [False, False, True]
+
+
+def test_a_document_whose_text_is_too_long_for_the_tier_is_not_packed(monkeypatch):
+    document = Document.of([{"n" * 100_000: 0}] * 1100, parsed_bytes=MIB)
+    packed = []
+    monkeypatch.setattr(Document, "pack", packed.append)
+    assert len(document) < 2 * MIB
+    assert (pack(b"k", document), packed) == (None, [])
