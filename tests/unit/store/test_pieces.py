@@ -6,6 +6,7 @@ from array import array
 from itertools import chain
 from operator import eq
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -183,7 +184,6 @@ def test_a_tiered_follower_without_free_memory_does_not_move_large_values():
 
 def test_a_document_whose_text_is_too_long_for_the_tier_is_not_packed(monkeypatch):
     document = Document.of([{"n" * 100_000: 0}] * 1100, parsed_bytes=MIB)
-    packed = []
-    monkeypatch.setattr(Document, "pack", packed.append)
+    monkeypatch.setattr(Document, "pack", packing := Mock(return_value=b""))
     assert len(document) < 2 * MIB
-    assert (pack(b"k", document), packed) == (None, [])
+    assert (pack(b"k", document), packing.call_count) == (None, 0)
