@@ -2,6 +2,7 @@
 
 import sys
 from pathlib import Path
+from statistics import median
 
 from benchmarks import checkouts
 from benchmarks.systems import OtherRaftKV
@@ -14,4 +15,7 @@ def test_every_row_succeeds_on_all_four_nodes(monkeypatch, tmp_path):
     rows = [*checkouts.UNCHECKED, *checkouts.CHECKED]
     costs = dict(checkouts.measure(tmp_path, Path(checkouts.__file__).parents[1], rows, turns=1))
     assert [*costs] == rows
-    assert all(min(cost) > 0 for (cost,) in costs.values())
+    # The kernel updates a running process's CPU time only at a tick, so a turn of one request can show none.
+    for node in zip(*(cost for (cost,) in costs.values()), strict=True):
+        assert min(node) >= 0
+        assert median(node) > 0
