@@ -83,7 +83,8 @@ def run(steps: Sequence[Step]) -> None:
         checked.keyspace.now_ms = step.timestamp_ms
         for database in checked.keyspace.expiring():
             database.expire_due(1)  # other expired keys remain, and commands must treat them as missing
-            database.expire_due_fields(1)
+            for key in database.removable_hashes(1):
+                database.expire_fields(key, 1)
         if step.fault:
             check_redis_formats(checked.keyspace)
         held = []

@@ -10,7 +10,7 @@ node: one that has loaded a snapshot has a later view than the others. They stil
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final, TypeAlias
 
 from xxhash import xxh3_64_intdigest
@@ -75,6 +75,10 @@ class Base:
 
     def _use_view(self, view: FrozenView, not_in_base: set[bytes]) -> None:
         self._view, self._not_in_base = view, not_in_base
+
+    def rows_in(self, slot: int) -> Collection[bytes]:
+        """Return the keys of a slot that have a row."""
+        return self._slots.get(slot, ())
 
     def key_changed(self, key: bytes) -> None:
         """Record a change to a key of the branch."""

@@ -73,6 +73,8 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
         base.remove(key)
     if plan.keys:
         base.refreeze()
+        if ctx.keyspace.copy_meter is not None and ctx.in_transaction:
+            ctx.keyspace.copy_meter.merged(header.database)
     return plan
 
 

@@ -15,6 +15,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.branches.base import Base, Row, row_bytes
+from raftkv.branches.copies import CopyMeter
 from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError
 from raftkv.serialization import encode_msgpack
@@ -58,6 +59,7 @@ class Branches(Extension):
         super().__init__(keyspace)
         self.by_name: dict[bytes, Branch] = {}
         """The branches in the order of their creation, so a branch comes after the one that it was made from."""
+        self.meter = CopyMeter(keyspace)
 
     def add(self, header: BranchHeader) -> None:
         """Record a branch whose database already holds its keys."""
@@ -67,6 +69,7 @@ class Branches(Extension):
         database.on_change = base.key_changed
         database.evictable = False  # a merge would delete the evicted keys from the parent
         self.by_name[header.name] = Branch(header, base)
+        self.limits_changed()
 
     def drop(self, header: BranchHeader) -> None:
         """Remove a branch with its keys, indexes and rules. Raises CommandError if it has branches of its own."""
@@ -82,7 +85,10 @@ class Branches(Extension):
         database.on_change = database.collections = None
         database.evictable = True
         database.discard()
+        if self._lacks_reservation(header):
+            self.keyspace.databases[header.parent].forget_unshared()
         self.keyspace.track_use()
+        self.limits_changed()
         if not self.by_name:
             self.detach()
 
@@ -98,6 +104,7 @@ class Branches(Extension):
     ) -> None:
         self.by_name, database.on_change, database.evictable = by_name, on_change, evictable
         self.keyspace.extensions[self.name] = self
+        self.limits_changed()
         if not by_name:
             self.detach()
 
@@ -110,6 +117,21 @@ class Branches(Extension):
 
     def _first_child(self, database: int) -> BranchHeader | None:
         return next((header for header in self.headers() if header.parent == database), None)
+
+    # ------------------------------------------------------------ copies on write
+    def _lacks_reservation(self, header: BranchHeader) -> bool:
+        limits = self.keyspace.job_limits
+        return limits is not None and limits.request_bytes_max > 0 and header.index > limits.branch_index
+
+    def limits_changed(self) -> None:
+        limits, charged = self.keyspace.job_limits, dict[int, Base | None]()
+        if limits is not None and limits.request_bytes_max:
+            charged |= {header.database: base for header, base in self.by_name.values()}
+            charged |= {header.parent: None for header in self.headers() if self._lacks_reservation(header)}
+        self.meter.watch(charged)
+
+    def end_entry(self, _index: int, /) -> None:
+        self.meter.end_entry()
 
     # ------------------------------------------------------------ snapshots and digests
     def copies(self) -> list[tuple[int, int]]:
@@ -139,6 +161,10 @@ class Branches(Extension):
             if header.name in self.by_name or header.database == header.parent or self._role(header.database):
                 raise ValueError(f"{header} does not fit the other branches")
             self.add(header)
+
+    def loaded(self) -> None:
+        for number in {header.parent for header in self.headers()} - {header.database for header in self.headers()}:
+            self.keyspace.databases[number].forget_unshared()
 
     def release(self) -> None:
         for header, base in self.by_name.values():
@@ -172,9 +198,6 @@ class Branches(Extension):
 
     def in_use_reason(self, database: int, /) -> str | None:
         return self._role(database)
-
-    def shares_values(self, database: int, /) -> bool:
-        return any(database in {header.database, header.parent} for header, _ in self.by_name.values())
 
     def swap_veto(self, database: int, /) -> str | None:
         return self._role(database)

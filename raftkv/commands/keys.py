@@ -13,6 +13,7 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import GENERIC, emits, no_events
 from raftkv.commands.held_values import charge_move
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import may_copy
 from raftkv.commands.routing import Merge, all_shards, multi_shard
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
 from raftkv.errors import CommandError, LimitError
@@ -279,7 +280,7 @@ def copy(ctx: Context, argv: Argv) -> Reply:
     value = source.get(key)
     if value is None or (not replace and new_key in target):
         return 0
-    if ctx.memory is not None or ctx.shares_values:  # otherwise the RAM has room for one copy of the data
+    if ctx.memory is not None or may_copy(ctx.keyspace):  # otherwise the RAM has room for one copy of the data
         ctx.require_memory(total_bytes(key, value))
     at_ms = source.expire_at(key)
     target.set(new_key, value_type_of(value).copy(value))

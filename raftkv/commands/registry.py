@@ -232,11 +232,6 @@ class Context(msgspec.Struct, eq=False):
         """The selected database."""
         return self.keyspace.databases[self.db_index]
 
-    @property
-    def shares_values(self) -> bool:
-        """Whether an edit in the selected database may have to copy its value first. It is the same on every replica."""
-        return any(extension.shares_values(self.db_index) for extension in self.keyspace.extensions.values())
-
     def database(self, index: int) -> Database:
         """Return a database that a command names. Raises CommandError."""
         if self.unlocked_reads is not None:  # databases may be added before the commit

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.errors import LimitError
@@ -28,7 +27,7 @@ from raftkv.scripting.values import measure
 from raftkv.store.cold import KEY_BYTES_MAX, SPILL_BYTES_MIN, spill_bytes_max
 from raftkv.store.extensions import copied_databases
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.sizes import direct_bytes, is_container, total_bytes
+from raftkv.store.sizes import direct_bytes, is_container
 from raftkv.store.value_types.registry import value_type_of
 
 ELEMENT_BYTES: Final = 56
@@ -66,9 +65,6 @@ class RequestMemory:
     """The budget of one request: the ``spare`` RAM of the smallest member, plus what is ``free`` under ``maxmemory``."""
 
     __slots__ = (
-        "copied",
-        "copying",
-        "has_copy_room",
         "held",
         "limit",
         "may_grow",
@@ -85,23 +81,17 @@ class RequestMemory:
         size of their arguments from it, which scripting/native/calls.c does too.
         """
         self.written: dict[tuple[Database, bytes], _Written] = {}
-        self.copied: set[tuple[Database, bytes]] = set()
         self.renew(free, has_branches)
 
     def renew(self, free: int, has_branches: bool) -> None:
         """Begin another request. :attr:`written` must be empty. See :func:`may_copy` for ``has_branches``."""
-        self.has_copy_room = has_branches
-        self.copying: Database | None = None
-        """The database whose copies have that room."""
-        if self.copied:
-            self.copied.clear()
         spare = self.spare
+        if has_branches:
+            spare = beside_copies(spare)
         self.may_grow = free >= 0 or -free <= spare // 2
         """False once data above ``maxmemory`` has taken half of the spare RAM."""
-        if has_branches or (
-            not self.tiers and -free > spare * 3 // 4
-        ):  # the rest is for copies of shared values, or is taken by them
-            spare = max(spare // _BRANCHED_SHARE, min(spare, _BRANCHED_BYTES_MIN))
+        if not self.tiers and -free > self.spare * 3 // 4:  # copies have taken their reserve
+            spare = beside_copies(self.spare)
         if self.tiers:  # the tier keeps the memory full
             self.limit, self.held = spare, 0
         elif self.may_grow:
@@ -145,23 +135,6 @@ class RequestMemory:
         extra_max = 2 * _SHARED_BYTES * sum([min(count, len(collection)) for collection in collections])
         if self.held - self.room + size + _STRING_COPIES * extra_max > self.limit:
             self.require(size + _STRING_COPIES * sum([_extra_bytes(collection, count) for collection in collections]))
-
-    def before_copies(self, database: Database, keys: Iterable[bytes]) -> None:
-        """Call this before keys are edited in a branch or its parent, which may copy their values. Raises LimitError.
-
-        Edits in one database copy the data at most once, for which :meth:`renew` has left room. Elsewhere each value is
-        charged once, because replicas differ in what they really share.
-        """
-        if self.has_copy_room:
-            self.has_copy_room, self.copying = False, database
-        for key in () if database is self.copying else keys:
-            if (database, key) not in self.copied:
-                self.hold(_copy_bytes(database, key))
-                self.copied.add((database, key))
-
-    def share_again(self) -> None:
-        """Call this before a branch is created or merged, after which another edit copies again."""
-        self.copying, self.copied = None, set()
 
     def before_write(self, database: Database, key: bytes) -> None:
         """Give up the refund for a value that has been flushed or renamed, because it is still in memory."""
@@ -220,6 +193,11 @@ def new_budget(ctx: Request) -> RequestMemory | None:
     return RequestMemory(limits.request_bytes_max, free, limits.command_bytes_max > 0, may_copy(ctx.keyspace))
 
 
+def beside_copies(spare: int) -> int:
+    """Return what is left of the spare RAM while the parents of branches may copy all their data."""
+    return max(spare // _BRANCHED_SHARE, min(spare, _BRANCHED_BYTES_MIN))
+
+
 def may_copy(keyspace: Keyspace) -> bool:
     """Return whether a request may have to copy values that branches share. It is the same on every replica."""
     return bool(keyspace.sharing_databases and not keyspace.local and copied_databases(keyspace))
@@ -247,17 +225,14 @@ def check_definitions(ctx: Request, kind: str, size: Callable[[], int]) -> None:
 
 
 def _extra_bytes(collection: Any, count: int) -> int:
-    """Return by how much the strings of a collection's first elements exceed short ones."""
-    columns = (collection, collection.values()) if hasattr(collection, "values") else (collection,)
-    lengths = Counter(len(item) for column in columns for item in islice(column, count) if type(item) is bytes)
-    return sum(
-        [times * (min(size, _SHARED_BYTES) - _SHORT_BYTES) for size, times in lengths.items() if size > _SHORT_BYTES]
-    )
-
-
-def _copy_bytes(database: Database, key: bytes) -> int:
-    value = database.stored(key)
-    return total_bytes(key, database.raw(key)) if is_container(value) else direct_bytes(key, value)
+    """Return by how much the strings of any ``count`` elements of a collection may exceed short ones."""
+    extra = 0
+    for column in (collection, collection.values()) if hasattr(collection, "values") else (collection,):
+        left = count
+        for size, times in sorted(Counter(len(item) for item in column if type(item) is bytes).items(), reverse=True):
+            extra += min(times, left) * max(min(size, _SHARED_BYTES) - _SHORT_BYTES, 0)
+            left -= min(times, left)
+    return extra
 
 
 def _may_spill(key: bytes, value: Any) -> bool:

@@ -53,6 +53,8 @@ def write_all(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
 
     Raises CommandError, with nothing changed, if one of them is refused.
     """
+    if ctx.keyspace.copy_meter is not None:
+        ctx.keyspace.copy_meter.before_writes(ctx, db_index, [write.key for write in writes])
     check_writes(ctx, db_index, writes)
     db = ctx.keyspace.databases[db_index]
     if ctx.in_script:

@@ -12,7 +12,8 @@ An entry removes keys twice:
   deadline cannot grow while there is a backlog, whatever the write rate and however the keys were written.
 
 Hash fields follow the same two rules, with a budget of their own. A key that a transaction has locked stays as it
-is, because that transaction will run as of an earlier time.
+is, because that transaction will run as of an earlier time. So does one that a branch shares, while the RAM
+cannot hold the copy that its removal needs.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from raftkv.commands.registry import GrowthMeter
 from raftkv.rules import versioned
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database, Keyspace
@@ -42,9 +44,11 @@ class Expiry:
     keys removed.
     """
 
-    def __init__(self, on_expired: OnExpired) -> None:
-        self._on_expired = on_expired
+    def __init__(self, on_expired: OnExpired, growth: GrowthMeter) -> None:
+        self._on_expired, self._growth = on_expired, growth
         self.has_backlog = False
+        self.is_stalled = False
+        """Whether the last call of :meth:`before` could remove nothing."""
         self._deadlines = self._field_deadlines = 0
         """How many keys and hash fields had a deadline before the commands."""
 
@@ -59,13 +63,14 @@ class Expiry:
             return 0
         keyspace.cause = b"expired"
         work = WORK_PER_ENTRY // len(due)
-        removed = 0
+        removed = fields = 0
         for database in due:
             with deferred_indexing(database):
                 removed += self._remove(keyspace, database, _affordable(database, database.removable_keys(work), work))
         for database in due:
             with deferred_indexing(database):
-                database.expire_due_fields(FIELDS_PER_ENTRY // len(due))
+                fields += self._remove_fields(keyspace, database, FIELDS_PER_ENTRY // len(due))
+        self.is_stalled = not (removed or fields)
         if keyspace.overdue():
             self.has_backlog = True
             self._deadlines, self._field_deadlines = _deadlines(keyspace), _field_deadlines(keyspace)
@@ -85,12 +90,22 @@ class Expiry:
                 if removed < added:
                     removed += self._remove(keyspace, database, database.removable_keys(added - removed))
                 if fields > 0:
-                    fields -= database.expire_due_fields(fields)
+                    fields -= self._remove_fields(keyspace, database, fields)
         return removed
 
     def _remove(self, keyspace: Keyspace, database: Database, keys: list[bytes]) -> int:
+        if keyspace.copy_meter is not None:
+            keys = keyspace.copy_meter.expirable(self._growth, database, keys, fields=False)
         removed = database.expire_all(keys)
         self._on_expired(keyspace.databases.index(database), keys)
+        return removed
+
+    def _remove_fields(self, keyspace: Keyspace, database: Database, limit: int) -> int:
+        """Remove up to ``limit`` expired fields, starting with the hash that has the oldest. Return their number."""
+        removed, meter = 0, keyspace.copy_meter
+        for key in database.removable_hashes(limit):
+            if removed < limit and (meter is None or meter.expirable(self._growth, database, [key], fields=True)):
+                removed += database.expire_fields(key, limit - removed)
         return removed
 
 

@@ -69,30 +69,9 @@ def tracked_commands() -> dict[bytes, Growth]:
     }
 
 
-def may_add_data(context: Context, command: Command, argv: Argv) -> bool:
-    """Return whether a write can add much. Even the removal of an element copies a collection that a branch shares."""
-    if takes_space(command) or command.adds_data(argv):
-        return True
-    return command.group != "string" and bool(_shared_keys(context, command, argv))
-
-
-def charge_copies(context: Context, memory: RequestMemory, argv: Argv) -> None:
-    """Charge a script or transaction for the shared values that a command may copy. Raises CommandError."""
-    command = lookup(argv)
-    if command.group == "branches" and takes_space(command):
-        memory.share_again()
-    elif keys := _shared_keys(context, command, argv):
-        memory.before_copies(context.db, keys)
-
-
-def _shared_keys(context: Context, command: Command, argv: Argv) -> list[bytes]:
-    """Return the keys whose values a command may have to copy, because its database is a branch or has one."""
-    if not command.write or command.group in {"scripting", "raft"} or not context.shares_values:
-        return []
-    try:
-        return command.values_read(argv)
-    except CommandError:
-        return []
+def may_add_data(command: Command, argv: Argv) -> bool:
+    """Return whether a write can add much."""
+    return takes_space(command) or command.adds_data(argv)
 
 
 class GrowthLimit:
@@ -297,7 +276,7 @@ class GrowthLimit:
                 self._charge_arguments(context, command, argv)
             return reply
         added_before = context.added_bytes
-        if not memory.may_grow and may_add_data(context, command, argv):
+        if not memory.may_grow and may_add_data(command, argv):
             check_growth(memory)
         memory.require(size)
         keys = [] if growth is Growth.RENAME else _written_keys(context, argv)
@@ -394,15 +373,23 @@ class GrowthLimit:
 
     def _run_measuring_keys(self, context: Context, argv: Argv, changes: dict[_KeyRef, int]) -> Reply:
         """The general form of :meth:`run_amplifying`. It enters the change of each key in ``changes``."""
-        database = context.db
-        is_plain = database.collections is None and context.keyspace.write_gate is None
+        database, keyspace = context.db, context.keyspace
+        is_plain = database.collections is None and keyspace.write_gate is None
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
-        if is_plain and before:  # only a command without keys can define the first index
-            reply = self.run(context, argv)
-        else:
-            reply = self._run_indexing(context, argv, [key for owner, key in before if owner is database])
-        for key_ref, (old_bytes, old) in before.items():
+        outer = keyspace.clones
+        keyspace.clones = clones = {} if outer is None else outer
+        try:
+            if is_plain and before:  # only a command without keys can define the first index
+                reply = self.run(context, argv)
+            else:
+                reply = self._run_indexing(context, argv, [key for owner, key in before if owner is database])
+        finally:
+            keyspace.clones = outer
+        for key_ref, (old_bytes, original) in before.items():
             new_bytes, new = _size_sample(*key_ref)
+            old = (
+                original if new is original else clones.get((*key_ref, id(original)), original)
+            )  # only some replicas clone it
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
             if growth:
                 self._charge(context, key_ref, growth)
@@ -509,7 +496,7 @@ def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
     value = database.stored(key)
     if not is_container(value):
         return direct_bytes(key, value), None
-    container = database.unshared(key)  # or the command would replace it on some replicas only
+    container = database.raw(key)
     return direct_bytes(key, container), container
 
 

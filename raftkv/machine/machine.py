@@ -201,7 +201,7 @@ class StateMachine:
         self.verifier = DigestVerifier(self._digest, digest_interval)
         self.expired_keys = 0
         self.alarms = Alarms()
-        self._expiry = Expiry(self.runner.report_removed)
+        self._expiry = Expiry(self.runner.report_removed, self.runner.growth)
         self.blocked = BlockedClients(self.keyspace, self.runner, self.sessions)
         self.on_alarms: Callable[[], None] = _noop
         """Called when the set of alarms may have changed."""
@@ -738,9 +738,8 @@ class StateMachine:
             due += [self.blocked.next_expiry_ms, *(database.next_expiry_ms for database in keyspace.expiring())]
             due += [extension.next_due_ms for extension in extensions_of(keyspace)]
         soonest = min((item for item in due if item is not None), default=None)
-        if (
-            soonest is not None and keyspace.locked_slots
-        ):  # a locked key stays due, and must not keep the leader ticking
+        # A key that cannot be removed yet stays due, and must not keep the leader ticking.
+        if soonest is not None and (keyspace.locked_slots or self._expiry.is_stalled):
             return max(soonest, self.stamp_ms + 1)
         return soonest
 

@@ -34,7 +34,7 @@ from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
-from raftkv.store.extensions import reclaim
+from raftkv.store.extensions import extensions_of, reclaim
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Keyspace
@@ -203,14 +203,20 @@ class MemoryState:
 
     def _set_job_limits(self, keyspace: Keyspace, packed: bytes) -> None:
         try:
-            self.job_limits = keyspace.job_limits = _decode_job_limits(packed)
+            limits = _decode_job_limits(packed)
         except msgspec.DecodeError:
             raise CommandError("the limits of background jobs cannot be read") from None
+        self._use_job_limits(keyspace, limits)
+
+    def _use_job_limits(self, keyspace: Keyspace, limits: JobLimits | None) -> None:
+        self.job_limits = keyspace.job_limits = limits
+        for extension in extensions_of(keyspace):
+            extension.limits_changed()
 
     def _drop_unused_job_limits(self, keyspace: Keyspace) -> None:
         """Remove the limits with the last setting, unless a job could run away before the leader renews them."""
         if not (self.settings or keyspace.extensions or all_indexes(keyspace)):
-            self.job_limits = keyspace.job_limits = None
+            self._use_job_limits(keyspace, None)
 
     def _set_ceiling(self, ceiling: int | None, evictable: bytes = NONE) -> None:
         self.evictable = evictable
@@ -254,7 +260,7 @@ class MemoryState:
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         state = _unpack(packed)
-        self.job_limits = keyspace.job_limits = state.job_limits
+        self._use_job_limits(keyspace, state.job_limits)
         self._runner.set_full(full=state.full)
         ceiling, self._runner.growth.grown, evictable = state.growth or (None, 0, NONE)
         self._set_ceiling(ceiling, evictable)

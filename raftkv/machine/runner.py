@@ -24,7 +24,7 @@ from raftkv.fast import decode_scalars, parse, total_length
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
-from raftkv.machine.growth import GrowthLimit, charge_copies, may_add_data
+from raftkv.machine.growth import GrowthLimit, may_add_data
 from raftkv.machine.results import (
     ERROR_LENGTH_MAX,
     NOT_RUN,
@@ -330,12 +330,11 @@ class Runner:
                 keyspace.reads_only = argv[0] in self._reads or (
                     argv[0] not in self._direct and "readonly" in lookup(argv).flags
                 )
-                if (memory := context.memory) is not None and (
-                    keyspace.sharing_databases or memory.copying is not None or memory.copied
-                ):
-                    charge_copies(context, memory, argv)
             if (limits := keyspace.job_limits) is not None and limits.command_bytes_max and len(argv) > 3:
                 admit_values(context, argv)
+            if may_unshare and keyspace.copy_meter is not None and not keyspace.reads_only:
+                reply: Reply = keyspace.copy_meter.run(context, argv, self._run_any)
+                return reply
             if found is None:
                 return self._run_any(context, argv)
             function, arity = found
@@ -358,7 +357,7 @@ class Runner:
             return self.refusal
         if context.out_of_memory and takes_space(command):
             return OutOfMemoryError()
-        if context.out_of_memory and command.write and may_add_data(context, command, argv):
+        if context.out_of_memory and command.write and may_add_data(command, argv):
             check_growth(context.memory or new_budget(context))
         if command.scope == "data":
             gate = context.keyspace.write_gate
@@ -374,8 +373,6 @@ class Runner:
         """
         if not (self._accepts_writes and self.stepper is None and SCALAR_COMMANDS.issuperset(map(_NAME, commands))):
             return []
-        if context.memory is not None and context.keyspace.sharing_databases and context.shares_values:
-            return []  # the fast path does not count copies
         database = context.keyspace.databases[context.db_index]
         return decode_scalars(database.run(raw, 0, len(commands), 2, writes=True)[3])
 

@@ -129,6 +129,9 @@ class Extension(ABC):
         if it has failed on every replica.
         """
 
+    def limits_changed(self) -> None:  # noqa: B027 -- optional
+        """Follow a change of :attr:`Keyspace.job_limits`."""
+
     def flush_all(self) -> None:  # noqa: B027 -- optional
         """Drop whatever goes with the keys, because FLUSHALL is about to remove them. FLUSHALL has no veto."""
 
@@ -173,10 +176,6 @@ class Extension(ABC):
     def flush_veto(self, _database: int, /) -> str | None:
         """Return why FLUSHDB must not empty a database, with the remedy, or None if it may."""
         return None
-
-    def shares_values(self, _database: int, /) -> bool:
-        """Return whether an edit in a database may have to copy its value first."""
-        return False
 
     def swap_veto(self, _database: int, /) -> str | None:
         """Return why SWAPDB must not move a database, with the remedy, or None if it may."""

@@ -37,6 +37,7 @@ class Keyspace(KeyspaceContext):
         "_claims",
         "_stand_ins",
         "cluster_version",
+        "copy_meter",
         "databases",
         "extensions",
         "job_limits",
@@ -63,6 +64,8 @@ class Keyspace(KeyspaceContext):
         """The logged limits of background jobs, or None if memory is not limited."""
         self.write_gate: Any = None
         """What commands must pass through in order to write (:mod:`raftkv.commands.write_gate`), if anything."""
+        self.copy_meter: Any = None
+        """What charges writes for the shared data that they may copy (:mod:`raftkv.branches.copies`), if anything."""
         self.on_all_changed: Callable[[int], None] = lambda _database: None
         """Call this with the number of a database that has just become a copy, or is about to be discarded. Neither
         reports each key.

@@ -5,6 +5,8 @@ value that is still shared, nothing tells the others, so that writes pay nothing
 values instead, and enters each in the ledger of its next holder. It also adds up what no ledger counts: copied tables,
 changed deadlines, and the values that only a base or a view still holds.
 
+Copies that Python makes count at once, until the sweep reaches their slot.
+
 The sweep is paced by the clock. A lap takes about 20 seconds once all slots of a million keys have been copied.
 """
 
@@ -36,19 +38,23 @@ class SharedUsage:
     def __init__(self) -> None:
         self.used = 0
         """The bytes that no ledger counts."""
+        self.swept_slots = 0
         self._by_slot = array("q", bytes(8 * SLOTS))
-        self._total = self._slot = self._credit = self._swept_ms = 0
+        self._credit = self._swept_ms = 0
 
     def refresh(self, families: Sequence[Sequence[SharingTables]], now_ms: int) -> None:
         """Sweep as many slots as the time since the last call allows."""
         self._credit = min(self._credit + max(now_ms - self._swept_ms, 0) * WORK_PER_MS, WORK_MAX)
         self._swept_ms = now_ms
+        for slot, size in families[0][0].take_copied_bytes().items():
+            self.used += size
+            self._by_slot[slot] += size
         while self._credit > 0:
-            slot, self._slot = self._slot, (self._slot + 1) % SLOTS
+            slot = self.swept_slots % SLOTS
+            self.swept_slots += 1
             size = sum([self._sweep(family, slot) for family in families])
-            self._total += size - self._by_slot[slot]
+            self.used += size - self._by_slot[slot]
             self._by_slot[slot] = size
-        self.used = self._total
 
     def _sweep(self, family: Sequence[SharingTables], slot: int) -> int:
         first = family[0]

@@ -224,6 +224,11 @@ class KeyspaceUsage:
         self._clock_ahead = self._clock - now_ms
         return self._clock
 
+    @property
+    def swept_slots(self) -> int:
+        """How many slots :mod:`raftkv.store.shared_usage` has measured since databases began to share."""
+        return 0 if self._shared is None else self._shared.swept_slots
+
     def _refresh_shared(self, databases: Sequence[Database], now_ms: int) -> int:
         families = [database.family for database in databases if database.family and database.family[0] is database]
         if not families:

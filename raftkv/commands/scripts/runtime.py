@@ -149,8 +149,6 @@ class ScriptRuntime:
             ctx.memory = new_budget(ctx)
         self.engine.budget = ctx.memory
         try:
-            if ctx.keyspace.sharing_databases and not reads and ctx.memory is not None and ctx.shares_values:
-                ctx.memory.before_copies(ctx.db, ())  # so that its commands there may run in C
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
@@ -224,8 +222,6 @@ class ScriptRuntime:
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
         states = None if keyspace.slot_states is None else self._slot.states
         writes = db.size > 0 and not self._read_only
-        if keyspace.sharing_databases and (memory := ctx.memory) is not None:  # C does not count copies
-            writes &= memory.copying is db or not ctx.shares_values
         parts = database_parts(db, [], states, writes, FAST_REPLY_BYTES_MAX)
         if parts is None:
             parts = db._fast_path_args([], states, writes=writes)

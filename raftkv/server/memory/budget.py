@@ -19,6 +19,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from raftkv.branches.table import headers_of
+from raftkv.commands.request_memory import beside_copies
 from raftkv.config import LEARNED_POLICY, TIER_POLICY, Settings
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
@@ -31,6 +33,7 @@ from raftkv.store.extensions import extension_bytes, reclaimable_bytes
 from raftkv.store.index_builds import all_indexes, is_pending
 from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Database
+from raftkv.store.slots import SLOTS
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 from raftkv.util.setting_types import MemoryLimit
 from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, MAXMEMORY, REQUEST_BUDGET, TIERING
@@ -146,6 +149,8 @@ class MemoryBudget:
         """How many bytes may be added before a directive can be due, until when, and the counted growth before them."""
         self._unmeasured_bytes = 0
         """The size of the entries since :meth:`directives` was last called."""
+        self._newest_branch = 0, 0
+        """The log index of the newest branch, and how many slots had been swept when it appeared."""
         self.read_settings()
 
     # ------------------------------------------------------------ settings
@@ -263,6 +268,10 @@ class MemoryBudget:
         excess += max(self.resident_bytes - self.used - BASE_BYTES, 0) * (5 if self.limit else 4) // 4
         excess -= excess % max(self.available // SPARE_STEPS, SPARE_STEP_BYTES_MIN)  # so that it seldom changes
         return self._spare_after(excess)
+
+    @property
+    def _least_spare_bytes(self) -> int:
+        return min(self.spare_bytes, self.peer_spare_bytes)
 
     @property
     def taken_bytes(self) -> int:
@@ -409,17 +418,33 @@ class MemoryBudget:
             tuple(admitted),
             max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES)),
             min(self.tier_limit + self.available // REQUEST_SHARE, MAX_HEADROOM_BYTES) if self.tiers else 0,
-            min(self.spare_bytes, self.peer_spare_bytes) if version in REQUEST_BUDGET else 0,
+            *((self._least_spare_bytes, self._reserved_branch_index(logged)) if version in REQUEST_BUDGET else ()),
         )
         if (
             logged is not None
             and (logged.is_paused, logged.admitted) == (limits.is_paused, limits.admitted)
-            and (logged.command_bytes_max, logged.request_bytes_max)
-            == (limits.command_bytes_max, limits.request_bytes_max)
+            and (logged.command_bytes_max, logged.request_bytes_max, logged.branch_index)
+            == (limits.command_bytes_max, limits.request_bytes_max, limits.branch_index)
             and 2 * abs(logged.pending_bytes_max - limits.pending_bytes_max) <= self.slack
         ):
             return []
         return [jobs_group(limits)]
+
+    def _reserved_branch_index(self, logged: JobLimits | None) -> int:
+        """Return the newest branch whose parent may copy its data uncharged (:mod:`raftkv.branches.copies`)."""
+        if not (headers := headers_of(self._machine.keyspace)):
+            return 0
+        newest, swept, spare = headers[-1].index, self._usage.swept_slots, self._least_spare_bytes
+        if newest != self._newest_branch[0] or swept < self._newest_branch[1]:
+            self._newest_branch = newest, swept
+        # Until all slots are swept again, each older branch may keep a version of the data that `used` lacks.
+        versions = 1 if swept >= self._newest_branch[1] + SLOTS else len(headers)
+        room = (self.tier_limit or self.limit) + spare - beside_copies(spare) - self.used
+        if len(headers) == 1 or versions * self.used <= room:
+            return newest
+        if versions == 1 and self.used <= (self.tier_limit or self.limit) + self.slack:
+            return newest
+        return 0 if logged is None else logged.branch_index
 
     # ------------------------------------------------------------ the leader
     @property
@@ -478,7 +503,7 @@ class MemoryBudget:
         self.refresh(now_ms, (self._unmeasured_bytes + entry_bytes) // BYTES_PER_ELEMENT)
         self._margin = self._unmeasured_bytes = 0
         groups, victims = self._plan_evictions() if self.complete else ([], None)
-        groups += self._renew_ceiling(version)
+        groups += self._renew_ceiling(version, self._machine.memory.full or full_group(full=True) in groups)
         if version in JOB_LIMITS:
             groups += self._renew_job_limits(version)
         if groups or self.tiers or self._machine.memory.full or not self.complete:
@@ -514,7 +539,7 @@ class MemoryBudget:
         self._freeing += victims.freed
         return groups, victims
 
-    def _renew_ceiling(self, version: int) -> list[Group]:
+    def _renew_ceiling(self, version: int, is_full: bool) -> list[Group]:
         """Return a control command for the log that updates the growth ceiling, or an empty list if the ceiling in
         effect is still close to the right value.
 
@@ -527,13 +552,16 @@ class MemoryBudget:
         if not self.limit or version not in GROWTH_CEILING:
             return [] if headroom is None else [ceiling_group(memory.revision, None)]
         evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
-        slack = self.slack
+        slack, spare = self.slack, self._least_spare_bytes
+        has_branches = version in REQUEST_BUDGET and self._machine.keyspace.sharing_databases > 0
         if self.tiers and not self.is_disk_full:
             room = min(max(self.tier_limit, self.available // TIER_BURST_SHARE), max(self._peer_room, 0))
+            if has_branches:  # their parents may copy all values that are in memory
+                room = min(room, max(spare - self.tier_limit, beside_copies(spare)) // 2)
             slack = max(slack, room // SLACK_SHARE_EVICTING)
         else:
             room = max(self._above_share(eventual=True) - self._above, 0)
-        if memory.full and version in REQUEST_BUDGET and 4 * self._above > min(self.spare_bytes, self.peer_spare_bytes):
+        if is_full and version in REQUEST_BUDGET and (4 * self._above > spare or (has_branches and self._above > 0)):
             room = -self._above  # scripts and some commands run on a full node, and must learn what RAM is left
         room = min(room + slack, MAX_HEADROOM_BYTES)
         if headroom is not None and evictable == memory.evictable and 2 * abs(headroom - room) <= slack:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -17,6 +18,8 @@ class KeyspaceContext:
         "allocated",
         "cause",
         "changes_all",
+        "clones",
+        "copied_bytes",
         "frozen_slots",
         "is_locked",
         "last_savepoint",
@@ -58,6 +61,10 @@ class KeyspaceContext:
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""
         self.sharing_databases = 0
         """The number of databases that share data (:mod:`.sharing`)."""
+        self.copied_bytes: Counter[int] = Counter()
+        """What they have copied since memory was last measured, by slot (:mod:`raftkv.store.shared_usage`)."""
+        self.clones: dict[tuple[Any, bytes, int], Any] | None = None
+        """If set, receives each clone of a shared container, by database, key and the ID of the original."""
         self.reads_only = False
         """Whether the running command is known to edit no value, so that containers need not be cloned or saved. It is
         set only while there are sharing databases or a savepoint, and in eventual databases.

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.errors import WrongTypeError
 from raftkv.fast import ColdValue, HashValue, KeyTable
-from raftkv.store.database.undoing import UndoableTables
+from raftkv.store.database.undoing import LONG_STRING_BYTES, UndoableTables
 from raftkv.store.expiring_hash import ExpiringHash, LiveFields
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ValueType
@@ -71,6 +71,17 @@ class ReadableDatabase(UndoableTables):
             self._save_key(savepoint, key)  # before a stub is replaced
         value = self.raw(key)
         return value if value is None or type(value) is bytes else self._editable(key, value)
+
+    def unshare(self, key: bytes) -> None:
+        """Copy the value at ``key`` now if it is shared, although an edit may come only later."""
+        if type(value := self.stored(key)) is ColdValue or not self.is_shared(key):
+            return
+        if type(value) is not bytes:
+            self.unshared(key)
+        elif len(value) > LONG_STRING_BYTES:
+            if (savepoint := self._keyspace.savepoint) is not None:
+                self._save_key(savepoint, key)
+            self._own_copy(key, bytes(memoryview(value)))
 
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         """Return the value at ``key``, which must be of type ``kind``, or None if the key is missing.

@@ -16,9 +16,12 @@ Replicas differ in what they share, for example after one has loaded a snapshot.
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import compress, repeat
 from operator import is_not
+from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.errors import InvariantError
@@ -169,17 +172,48 @@ class SharingTables(Tables):
         bucket = self._buckets[slot]
         if bucket is NO_KEYS or (self._base is not None and bucket is self._base[slot]):
             bucket = self._buckets[slot] = bucket.copy()
+            if bucket and self.ledger is not None:
+                self._keyspace.copied_bytes[slot] += getsizeof(bucket)
         return bucket
+
+    def unshare_table(self, key: bytes) -> None:
+        """Copy the table of a key's slot now if it is shared."""
+        self._own_slot(key_slot(key))
 
     def _own_value(self, key: bytes, value: Any) -> Any:
         """Return the container ``value``, which is stored at ``key``, or its clone if it is shared."""
-        if self._base is None or self._base[slot := key_slot(key)].get(key) is not value:
+        if self._base is None or self._base[key_slot(key)].get(key) is not value:
             return value
-        value = value_type_of(value).clone(value)
-        self._own_slot(slot).put(key, value)
+        clone = value_type_of(value).clone(value)
+        if self._keyspace.clones is not None:
+            self._keyspace.clones[self, key, id(value)] = clone
+        return self._own_copy(key, clone)
+
+    def _own_copy(self, key: bytes, value: Any) -> Any:
+        self._own_slot(slot := key_slot(key)).put(key, value)
         if self.ledger is not None:
+            self._keyspace.copied_bytes[slot] += self.ledger.row(key)[0]  # the original leaves this ledger
             self.ledger.stored(key, value)
         return value
+
+    def forget_unshared(self) -> None:
+        """Remove from the base what nothing else holds, so that it is edited in place and its old versions are freed."""
+        if self._base is None:
+            return
+        self._save_tables()
+        others = [member._view.buckets for member in self.family if member._view is not None]
+        others += [
+            held for member in self.family if member is not self for held in (member._buckets, member._base) if held
+        ]
+        own = set(compress(range(SLOTS), self._base))
+        for buckets in others:
+            own.intersection_update(compress(range(SLOTS), map(is_not, self._base, buckets)))
+        self._base = base = self._base.copy()
+        for slot in own:
+            old, base[slot] = base[slot], KeyTable()
+            for other in {id(buckets[slot]): buckets[slot] for buckets in others}.values():
+                for key in filter(partial(old.shares, other), old):
+                    base[slot].put_shared(old, key)
 
     def _replace_everywhere(self, key: bytes, old: Any, new: Any) -> list[SharingTables]:
         """Replace a value by its stub, or the reverse, wherever the family holds it. Return the databases that do."""
@@ -194,6 +228,11 @@ class SharingTables(Tables):
         return holders
 
     # ---------------------------------------------------------------- inspection
+    def take_copied_bytes(self) -> Counter[int]:
+        """Return what the databases of the keyspace have copied since the last call, by slot."""
+        copied, self._keyspace.copied_bytes = self._keyspace.copied_bytes, Counter()
+        return copied
+
     def is_shared(self, key: bytes) -> bool:
         """Return whether the value at ``key`` would stay in memory if this database dropped it."""
         return self._base is not None and self._base[slot := key_slot(key)].shares(self._buckets[slot], key)

@@ -186,6 +186,10 @@ class Tables:
         """Like :meth:`due_keys`, without the keys that transactions have locked."""
         return self._due_and_unlocked(self._by_deadline, limit)
 
+    def removable_hashes(self, limit: int) -> list[bytes]:
+        """Like :meth:`removable_keys`, for the hashes that have expired fields."""
+        return self._due_and_unlocked(self._by_field_deadline, limit)
+
     def _due_and_unlocked(self, index: ExpiryIndex, limit: int) -> list[bytes]:
         keyspace = self._keyspace
         if not keyspace.locked_slots:

@@ -174,14 +174,6 @@ class WritableDatabase(ReadableDatabase):
             self.index_fields(key, self.stored(key))
         self.touch(key)
 
-    def expire_due_fields(self, limit: int) -> int:
-        """Remove up to ``limit`` expired fields, starting with the hash that has the oldest. Return their number."""
-        removed = 0
-        for key in self._due_and_unlocked(self._by_field_deadline, limit):
-            if removed < limit:
-                removed += self.expire_fields(key, limit - removed)
-        return removed
-
     def expire_fields(self, key: bytes, limit: int = sys.maxsize) -> int:
         """Remove up to ``limit`` expired fields from the value at ``key``, if it has any. Return their number."""
         if not self.has_expired_fields(key):

@@ -15,6 +15,7 @@ from chaos.fuzz.resources import MIB
 from chaos.fuzz.resources_target import TIMEOUT_S
 from chaos.shards import slot_of
 from raftkv.admin.resp import encode
+from raftkv.client.conversion import info
 from raftkv.protocol.typed import ErrorText
 from raftkv.server.memory.budget import PROCESS_BYTES, RAM_BYTES_MIN
 from tests.forks import NEW_INTERPRETER
@@ -255,6 +256,44 @@ def test_nodes_that_one_value_has_filled_restart_and_catch_up(make_target, monke
         cluster.wait_converged(TIMEOUT_S)
         assert clients.connect().request("MEMORY", "USAGE", "large") > 64 * MIB
         report(target, "restart", RAM_BYTES_MIN)
+
+
+def edits_in_branches(edit):
+    return [command for number in range(15, -1, -1) for command in (["SELECT", number], edit)]
+
+
+SHARED = {
+    "set": (GROWING["set"], ["SPOP", "large"]),
+    "string": (GROWING["string"], ["SETBIT", "large", 0, 1]),
+    "document": (GROWING["document"], ["JSON.ARRPOP", "large", "$"]),
+    "slot": (lambda number: ["MSET", *chain(*((f"{{t}}{number}:{key}", 1) for key in range(5000)))], ["DEL", "{t}0:0"]),
+    "fields": (GROWING["hash"], ["HPEXPIRE", "large", 1, "FIELDS", 1, 0]),
+}
+
+
+@pytest.mark.parametrize("filled_mib", [20, 110])
+@pytest.mark.parametrize("shape", SHARED)
+def test_branches_that_all_edit_the_same_data(make_target, monkeypatch, shape, filled_mib):
+    target = make_target(1, 1, NEW_INTERPRETER, maxmemory=128 * MIB, maxmemory_policy="noeviction")
+    grow, edit = SHARED[shape]
+    creations = [["BRANCH.CREATE", number] for number in range(15)]
+    pipelines = [[*creations, *edits_in_branches(edit)], [command for one in creations for command in (one, edit)]]
+    with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
+        target.start()
+        connection, numbers = clients.connect(), count()
+        while int(info(connection.request("INFO", "memory"))["used_memory"]) < filled_mib * MIB:
+            connection.request(*grow(next(numbers)))
+        for pipeline in pipelines:
+            connection.send(b"".join(map(encode, pipeline)))
+            errors = [reply for _ in pipeline if isinstance(reply := connection.read(), ErrorText)]
+            assert all(error.startswith("OOM") for error in errors), errors
+            report(target, f"{len(errors)} refusals", RAM_BYTES_MIN)
+            target.restart()
+            connection = clients.connect()
+            connection.call(*edit)
+            report(target, "restart", RAM_BYTES_MIN)
+            for number in range(15):
+                connection.request("BRANCH.DROP", number)
 
 
 def test_a_full_tiered_node_has_room_for_a_watch_replay(make_target, monkeypatch):

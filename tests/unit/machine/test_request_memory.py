@@ -166,6 +166,17 @@ def test_a_pop_that_does_not_fit_discards_its_transaction():
     assert node.read("EXISTS n") == 0
 
 
+@pytest.mark.parametrize(
+    "command", ["LRANGE list 20000 -1", "RPOP list 20000", "SORT list BY nosort DESC LIMIT 0 20000"]
+)
+def test_long_elements_count_wherever_they_are(command):
+    node = Node(["RPUSH", "list", *range(20_000), *["x" * 250] * 20_000])
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, 6 * MIB)))
+    assert error_of(node.write(command)).startswith("OOM this request")
+    node.write("LTRIM list 0 19999")
+    assert not isinstance(node.write(command), CommandError)
+
+
 def test_elements_can_be_removed_from_a_list_that_exceeds_the_budget():
     node = limited(["RPUSH", "list", *range(5000), 7])
     assert node.apply("LREM list 0 7", "LINDEX list 7", "LINDEX list -1", kind=TXN) == [2, b"8", b"4999"]

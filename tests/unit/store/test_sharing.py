@@ -141,6 +141,9 @@ class Pair:
         view = database.freeze()
         self.views[database] = view, contents(view, filter(None, view.buckets))
 
+    def forget_unshared(self):
+        self.sharing.databases[self.rng.choice(NUMBERS)].forget_unshared()
+
     def run(self, commands):
         route = self.rng.choice((Node.run, Node.run_fast, Node.run_fast, Node.run_script, Node.run_transaction))
         number = self.rng.choice(NUMBERS)
@@ -200,6 +203,7 @@ STEPS = {
     Pair.refill: 2,
     Pair.wait: 3,
     Pair.evict: 1,
+    Pair.forget_unshared: 3,
     Pair.spill: 3,
     Pair.load_back: 1,
 }

@@ -1,0 +1,181 @@
+"""Keeps the copies that branches make on write within the RAM.
+
+The first write to a shared table or value copies it whole, so a few short commands can copy all the data once per branch.
+Replicas differ in what they really share. What a write may copy therefore follows from replicated state:
+
+* **A parent** copies each value at most once after a branch is made. The leader reserves RAM for that and says so in the
+  log (:attr:`JobLimits.branch_index`). From then on, the parent's writes are neither measured nor slowed down.
+* **A branch** is charged for each key and slot that has no row in its base, before the command runs. So is a parent
+  without a reservation, once per log entry.
+
+Charges count toward the ceiling of :mod:`raftkv.machine.growth`, which covers the entries in flight.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Final
+
+from raftkv.branches.base import ROW_BYTES, Base
+from raftkv.commands.key_specs import key_flags_for_call
+from raftkv.commands.registry import Argv, Command, Context, GrowthMeter, lookup
+from raftkv.commands.request_memory import beside_copies, new_budget
+from raftkv.errors import CommandError, LimitError
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.sizes import direct_bytes, is_container, total_bytes
+from raftkv.store.slots import key_slot
+from raftkv.store.value_types.registry import value_type_of
+
+_TABLE_BYTES: Final = 48
+"""A key in the copy of a slot's table, which shares the names and values."""
+_FIELD_BYTES_MAX: Final = 768
+"""A field with a deadline in the copy of a hash, which shares the strings of 255 bytes or more."""
+_LARGE_BYTES: Final = 64 * 1024
+"""A copy of this size gets a row even if the command changes nothing, so that it is not measured again."""
+_NESTING_GROUPS: Final = frozenset({"scripting", "raft"})
+"""Their inner commands are charged one by one."""
+
+
+class CopyMeter:
+    """Charges writes and expiry for what they may copy. It is :attr:`Keyspace.copy_meter` while any database is charged."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._charged: Mapping[int, Base | None] = {}
+        self._paid: set[tuple[int, bytes | int]] = set()
+        """The keys and slots that the current entry has been charged for, each after its database number."""
+        self._merged: set[int] = set()
+        self._expiry_bytes = self._table_bytes = 0
+        """The room that expiry and writes have taken for tables in this entry. A rollback leaves those copies in place."""
+        self._growth: GrowthMeter | None = None
+
+    def watch(self, charged: Mapping[int, Base | None]) -> None:
+        """Charge these databases. Each has its base, or None if it may also share the keys that have rows."""
+        self._charged = charged
+        self._paid.clear()
+        self._keyspace.copy_meter = self if charged else None
+        self._keyspace.filter_keys(CopyMeter, dict.fromkeys(charged, (b"",)))  # the fast path charges nothing
+
+    def merged(self, number: int) -> None:
+        """Record that a branch shares all its values again. A savepoint may keep the old ones until the entry ends."""
+        self._merged.add(number)
+        self._paid.clear()
+
+    def end_entry(self) -> None:
+        """Settle the state that snapshots do not have."""
+        if self._growth is not None and self._growth.ceiling is not None:
+            self._growth.grown += self._table_bytes
+        self._paid.clear()
+        self._merged.clear()
+        self._expiry_bytes = self._table_bytes = 0
+
+    # ------------------------------------------------------------ commands
+    def run(self, ctx: Context, argv: Argv, run: Callable[[Context, Argv], Reply]) -> Reply:
+        """Charge for a command, and call ``run`` with it. Raises CommandError."""
+        command, large = lookup(argv), None
+        is_refused = ctx.out_of_memory and "denyoom" in command.flags
+        if command.write and command.group not in _NESTING_GROUPS and not is_refused:
+            for number in sorted(self._charged.keys() - {ctx.db_index}) if command.cross_database(argv) else ():
+                self.before_writes(ctx, number, command.keys_of(argv))
+            if ctx.db_index in self._charged:
+                keys = command.keys_of(argv)
+                size = self.before_writes(ctx, ctx.db_index, keys, _kept_keys(ctx.db, command, argv, keys))
+                large = keys[0] if size >= _LARGE_BYTES and len(keys) == 1 else None
+        reply = run(ctx, argv)
+        if large is not None and not isinstance(reply, CommandError) and (base := self._charged.get(ctx.db_index)):
+            base.key_changed(large)
+        return reply
+
+    def before_writes(self, ctx: Context, number: int, keys: Iterable[bytes], kept: Collection[bytes] = ()) -> int:
+        """Charge for writing ``keys``, of which some have ``kept`` their value. Return the size, or raise LimitError."""
+        growth = ctx.growth
+        if number not in self._charged or ctx.is_undo or growth is None or growth.ceiling is None:
+            return 0
+        database = self._keyspace.databases[number]
+        shared, slots = self._shared(number, [*keys, *kept])
+        if not (shared or slots) or (memory := ctx.memory or new_budget(ctx)) is None:
+            return 0
+        copied = [key for key in shared if key in kept]
+        tables = _table_bytes(database, slots)
+        size = tables + sum([ROW_BYTES + len(key) for key in shared])
+        size += sum([_value_bytes(database, key) for key in copied])
+        if size > self._room(growth):
+            raise LimitError(
+                "this write must first copy data that a branch shares, and the node's RAM can hold no more, so nothing was "
+                "changed. Drop a branch, or raise maxmemory and the RAM",
+                code="OOM",
+            )
+        memory.hold(size)
+        growth.grown += size - tables
+        self._growth, self._table_bytes = growth, self._table_bytes + tables
+        self._paid.update([(number, key) for key in copied], [(number, slot) for slot in slots])
+        self._keyspace.on_rollback(self._paid.difference_update, [(number, key) for key in copied])
+        for key in copied:  # even for EXPIRE, because the key gets a row, and is then never charged again
+            database.unshare(key)
+        return size
+
+    # ------------------------------------------------------------ expiry
+    def expirable(self, growth: GrowthMeter, database: Database, keys: list[bytes], *, fields: bool) -> list[bytes]:
+        """Return the leading ``keys`` for whose removal there is room, or for that of their expired ``fields``.
+
+        Expiry makes no rows, so every entry would be charged for the same copies. It only needs room for them instead, in
+        all branches at once.
+        """
+        number = self._keyspace.databases.index(database)
+        if number not in self._charged or growth.ceiling is None:
+            return keys
+        for count, key in enumerate(keys):
+            shared, slots = self._shared(number, (key,))
+            size = _table_bytes(database, slots) + (
+                _FIELD_BYTES_MAX * len(database.stored(key)) if fields and shared else 0
+            )
+            if size and (self._expiry_bytes + size) * len(self._charged) > self._room(growth):
+                return keys[:count]
+            self._expiry_bytes += size
+            self._paid.update([(number, slot) for slot in slots])
+            database.unshare_table(key)  # the fast path would not count that copy
+        return keys
+
+    # ------------------------------------------------------------ sizes
+    def _shared(self, number: int, keys: Iterable[bytes]) -> tuple[list[bytes], set[int]]:
+        """Return those of some keys, and of their slots, that may still be shared."""
+        base = None if number in self._merged else self._charged[number]
+        shared, slots = [], set()
+        for key in dict.fromkeys(keys):
+            slot = key_slot(key)
+            rows = () if base is None else base.rows_in(slot)
+            if not rows and (number, slot) not in self._paid:
+                slots.add(slot)
+            if key not in rows and (number, key) not in self._paid:
+                shared.append(key)
+        return shared, slots
+
+    def _room(self, growth: GrowthMeter) -> int:
+        spare = 0 if (limits := self._keyspace.job_limits) is None else limits.request_bytes_max
+        return (growth.ceiling or 0) - growth.grown - self._table_bytes + beside_copies(spare)
+
+
+def _table_bytes(database: Database, slots: Iterable[int]) -> int:
+    return _TABLE_BYTES * sum([len(database.bucket(slot)) for slot in slots])
+
+
+def _value_bytes(database: Database, key: bytes) -> int:
+    value = database.stored(key)
+    return total_bytes(key, database.raw(key)) if is_container(value) else direct_bytes(key, value)
+
+
+def _kept_keys(database: Database, command: Command, argv: Argv, keys: list[bytes]) -> dict[bytes, None]:
+    """Return the keys whose values a command may copy, rather than replace, with those linked to them."""
+    waiting = [
+        key
+        for key, flags in zip(keys, key_flags_for_call(command, argv, len(keys)), strict=True)
+        if "RW" in flags or ("RO" in flags and is_container(database.stored(key)))
+    ]
+    kept: dict[bytes, None] = {}
+    while waiting:
+        if (key := waiting.pop()) not in kept and (value := database.stored(key)) is not None:
+            kept[key] = None
+            if (value_type := value_type_of(value)).has_links:
+                waiting += value_type.linked_keys(database.raw(key))
+    return kept
