@@ -98,7 +98,8 @@ class EventualReplicator:
         """
         self.is_within_message = False
         """Whether only the first operations of a received message have been applied."""
-        store.staged.clear()  # transfers that a crash interrupted
+        for sender in sorted(store.staged):  # transfers that a crash interrupted
+            self._abandon_transfer(sender)
         self._applied = 0.0
         """The keys and elements that received operations have touched since the last step, less an allowance per local
         write.
@@ -124,7 +125,7 @@ class EventualReplicator:
         names = set(members)
         self.backlog.set_capacity(BACKLOG_FACTOR * self.limits.drain_threshold if names else 0, self.store.seen)
         for name in self.peers.keys() - names:
-            self.store.staged.pop(self.peers[name].replica, None)
+            self._abandon_transfer(self.peers[name].replica)
         self.peers = {name: self.peers.get(name) or Peer() for name in sorted(names)}
         self.retention.set_members(self.peers, now)
 
@@ -133,7 +134,7 @@ class EventualReplicator:
         """Handle the link to a peer coming up or going down."""
         peer = self.peers.get(name)
         if peer is not None:
-            self.store.staged.pop(peer.replica, None)
+            self._abandon_transfer(peer.replica)
             if up or peer.up:
                 self.retention.note_contact(name)
             self.peers[name] = fresh = Peer(up=up, passed=peer.passed, clock_ms=peer.clock_ms)
@@ -184,7 +185,7 @@ class EventualReplicator:
         if message.merging:
             peer.last_progress_s = now
         if message.head:  # the sender has no stripe left to send, so an unfinished transfer was cancelled
-            self.store.staged.pop(peer.replica, None)
+            self._abandon_transfer(peer.replica)
         if message.ack > peer.acked:
             peer.acked, peer.last_progress_s = message.ack, now
             while peer.in_flight and peer.in_flight[0][0] <= message.ack:
@@ -216,7 +217,7 @@ class EventualReplicator:
         self._replicas[message.replica] = name
         peer.known = [{replica_of(stamp): stamp for stamp in hello.get(stripe, ())} for stripe in range(STRIPES)]
         peer.full_sync, peer.transfer = self._stripes_below_floor(peer.known), None
-        self.store.staged.pop(peer.replica, None)
+        self._abandon_transfer(peer.replica)
         lacks = self._missing_positions(peer.known)
         peer.next_position, peer.catch_up_until = next(lacks, self.backlog.head), self.backlog.head
         if next(islice(lacks, self.limits.drain_threshold - 1, None), None) is not None:
@@ -288,7 +289,7 @@ class EventualReplicator:
         store, before = self.store, dict(self.store.seen[chunk.stripe])
         store.format, peer.replica, peer.last_chunk_s = max(store.format, CHUNKED), chunk.sender, now
         if any(self._is_rival(other, chunk, now) for other in self.peers.values()):
-            store.staged.pop(chunk.sender, None)
+            self._abandon_transfer(chunk.sender)
             self._restart_session(peer, now)
             return
         try:
@@ -304,6 +305,11 @@ class EventualReplicator:
             if peer.known is not None:
                 join_vector(peer.known[chunk.stripe], chunk.vector)
             self._continue_merge()
+
+    def _abandon_transfer(self, sender: bytes) -> None:
+        """Drop the chunks of an unfinished transfer. The log gets the start of an empty one, so that a replay drops them too."""
+        if chunks := self.store.staged.pop(sender, None):
+            self._journal([CHUNK_MARK + encode(Chunk(sender, 0, chunks[0].stripe, [], [], []))])
 
     def _is_rival(self, other: Peer, chunk: Chunk, now: float) -> bool:
         """Return whether ``chunk`` must give way to a large transfer of the same stripe from ``other``.

@@ -170,6 +170,20 @@ def test_a_transfer_that_became_unnecessary_is_dropped_and_does_not_block_snapsh
     assert not receiver.store.staged
 
 
+@pytest.mark.parametrize("crashing", ["n1", "n2"], ids=["sender", "receiver"])
+def test_a_replay_drops_the_chunks_of_abandoned_transfers(crashing):
+    world = behind("set")
+    for _ in range(4):
+        step_until(world, lambda: any(len(item) > 5 for item in world.members["n2"].store.staged.values()))
+        for name in crashing, "n1":  # a restarted sender has a new replica ID
+            world.crash(name, [0])
+    replayed = store.Store(bytes(6), world.wall, None)
+    for entry in world.members["n2"].entries:
+        replay(replayed, entry)
+        assert sum(len(chunks) > 1 for chunks in replayed.staged.values()) <= 1
+    step_until(world, lambda: len(elements(world.members["n2"])) == SIZE)
+
+
 def partitioned_with_one_large_set(monkeypatch, writers):
     """Return three members that have just reconnected, after ``writers`` have added to the same set."""
     monkeypatch.setattr(replication, "RIVAL_BYTES", 500)
