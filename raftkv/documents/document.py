@@ -244,10 +244,15 @@ class Document:
         return len(self._form) if isinstance(self._form, bytes) else 0
 
     @property
+    def name_characters(self) -> int:
+        """The characters of a tree's member names, each as often as the text repeats it. O(N) for N distinct names."""
+        return 0 if isinstance(self._form, bytes) else self._form.name_characters
+
+    @property
     def unshared_bytes(self) -> int:
         """The memory if objects did not share their names, which bounds the characters. O(N) for N distinct names."""
-        form, memory = self._form, self.memory
-        return memory if isinstance(form, bytes) or memory <= _SMALL_BYTES else memory + form.name_characters
+        memory = self.memory
+        return memory if memory <= _SMALL_BYTES else memory + self.name_characters
 
     def is_longer_than(self, length: int) -> bool:
         """Return whether :meth:`text` is longer than ``length``, without writing much more than that."""

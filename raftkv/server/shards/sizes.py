@@ -50,6 +50,13 @@ def _measure(value: Any, elements: int) -> int:
     return resident_bytes(value) if type(value) is ColdValue else value_type_of(value).measure_memory(value, elements)
 
 
+def _moved_bytes(value: Any) -> int:
+    """Return a value's memory, or more if its packed form repeats strings, as a document does with its names."""
+    if type(value) is ColdValue:
+        return max(resident_bytes(value), value.size)
+    return _measure(value, 0) + value_type_of(value).repeated_bytes(value)
+
+
 async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], int]:
     """Return the bytes of each slot, and those of the largest value. Other work runs between the steps.
 
@@ -62,7 +69,7 @@ async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], i
             if (value := bucket.get(key)) is None:  # it was deleted meanwhile
                 continue
             elements = len(value) if type(value) is not bytes and is_container(value) else 0
-            size = len(key) + PREFIX_BYTES * elements + (len(value) if type(value) is bytes else _measure(value, 0))
+            size = len(key) + PREFIX_BYTES * elements + (len(value) if type(value) is bytes else _moved_bytes(value))
             sizes[slot], largest = sizes[slot] + KEY_BYTES + size, max(largest, size)
             if (work := work + 1 + elements) >= KEYS_PER_STEP:
                 work = 0

@@ -205,6 +205,10 @@ class ValueType(ABC, Generic[T]):
         """
         return 0
 
+    def repeated_bytes(self, _value: T, /) -> int:
+        """Return the length of the strings that a value shares in memory, each as often as its serialized forms repeat it."""
+        return 0
+
     def estimate_memory(self, value: T, _samples: int, /) -> int:
         """Return the size that MEMORY USAGE reports when it runs as part of a log entry. The result must be the same on
         every replica.

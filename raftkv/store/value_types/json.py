@@ -81,6 +81,9 @@ class JsonType(ValueType[Document]):
         # A value that can be spilled is hashed on the event loop, and splitting a document is several times slower.
         return [value.pack() if value.unshared_bytes <= self.spill_length_max else joined(value.split)]
 
+    def repeated_bytes(self, value: Document, /) -> int:
+        return value.name_characters
+
     def measure_memory(self, value: Document, _samples: int, /) -> int:
         return value.memory - _STR_SIZE_DELTA * value.strings
 

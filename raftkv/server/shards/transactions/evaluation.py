@@ -40,6 +40,7 @@ from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.writer import payload
 from raftkv.store.scratch import ScratchKeyspace
 from raftkv.store.sizes import direct_bytes
+from raftkv.store.value_types.registry import value_type_of
 
 if TYPE_CHECKING:
     from raftkv.machine.machine import StateMachine
@@ -239,7 +240,7 @@ class Evaluation:
         db = self._scratch[database]
         if (value := db.get(key)) is None:
             return [b"DEL", key]
-        if (size := direct_bytes(key, value)) > RESULT_BYTES_MAX:
+        if (size := max(direct_bytes(key, value), value_type_of(value).repeated_bytes(value))) > RESULT_BYTES_MAX:
             self._charge(size)
         at_ms = db.expire_at(key)
         if type(value) is bytes:

@@ -160,7 +160,7 @@ def _read(db: Database, need: Need, total: _Total) -> _Value:
             f"time series '{printable_arg(key)}' has a compaction rule, so it cannot be used together with keys of "
             f"other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
         )
-    size += total.add(key, total_bytes(key, value) - size)
+    size += total.add(key, max(total_bytes(key, value), value_type.repeated_bytes(value)) - size)
     return _Value(need.database, key, db.expire_at(key), size, elements, [], value_type.number, value_type.pack(value))
 
 

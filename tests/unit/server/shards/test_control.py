@@ -1,5 +1,7 @@
 """Plans, moves and the view, on shards in memory. The simulator adds Raft and random faults."""
 
+import json
+
 import pytest
 from msgspec.structs import replace
 
@@ -296,6 +298,15 @@ class TestFailures:
         world[small].memory = Memory(1, 1, spare=8 << 20)
         world.wait(mover.LARGE_RETRY_S)
         assert world[0].run(["STRLEN", "a"]) == [1_000_000]
+
+    @pytest.mark.parametrize(("documents", "name"), [(1, 50_000), (10, 5000)])
+    def test_the_names_that_documents_repeat_count_towards_the_ram_of_a_move(self, documents, name):
+        world, text = World(shards=2), json.dumps([{"n" * name: 1}] * 40)
+        world[1].run(*(["JSON.SET", f"{{a}}{number}", "$", text] for number in range(documents)))
+        world[0].memory = Memory(1, 1, spare=4 << 20)
+        world.change(MoveSlots(SLOT, SLOT, 0))
+        world.wait(5)
+        assert "MiB of RAM on shard 0" in world.status()["last_error"]
 
     def test_other_work_runs_while_a_slot_of_many_keys_is_measured(self, monkeypatch):
         monkeypatch.setattr(sizes, "KEYS_PER_STEP", 100)

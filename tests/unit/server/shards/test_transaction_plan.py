@@ -1,16 +1,19 @@
 """What a plan sends to the shards, and what it refuses. The keys b, c and a are on the shards 0, 1 and 2."""
 
+import json
+
 import pytest
 
 from chaos.fuzz.spilling import EagerTier
 from raftkv.errors import CommandError
-from raftkv.server.shards.transactions import values
+from raftkv.server.shards.transactions import evaluation, values
 from raftkv.server.shards.transactions.evaluation import RESULT_BYTES_MAX
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX, VALUE_ELEMENTS_MAX, read_values
 from raftkv.store.value_types.lists import LIST
+from tests.unit.commands.test_json_memory import peak_of
 from tests.unit.machine.shard_machines import words
 from tests.unit.server.shards.planned_cluster import SHARDS, PlannedCluster, by_thirds
 
@@ -278,6 +281,28 @@ def test_the_size_limit_covers_all_shards_and_does_not_count_overwritten_keys(cl
     assert "hash tag" in refusal(cluster, "BITOP OR b a d")
     assert "hash tag" in refusal(cluster, "BITOP OR d a b")
     assert cluster.run("BITOP OR d b c") == b":%d\r\n" % len(half)
+
+
+def repeated_names(size):
+    return json.dumps([{"n" * 50_000: 1}] * (size // 50_000 + 1)).encode()
+
+
+def test_a_document_counts_with_the_names_that_its_text_repeats(cluster):
+    cluster.run([b"JSON.SET", b"a", b"$", repeated_names(5 * VALUE_BYTES_MAX)])
+    caught, peak = peak_of(pytest.raises, CommandError, cluster.run, "RENAME a b")
+    assert "values to bring together" in str(caught.value)
+    assert peak < VALUE_BYTES_MAX
+    for key in b"a", b"b":
+        cluster.run([b"JSON.SET", key, b"$", repeated_names(VALUE_BYTES_MAX // 2)])
+    assert "values to bring together" in refusal(cluster, script("return 1", "a", "b"))
+    assert cluster.run("RENAME a b") == OK
+
+
+def test_a_computed_document_that_repeats_names_is_refused_unwritten(cluster, monkeypatch):
+    cluster.run([b"JSON.SET", b"a", b"$", json.dumps([[0] * 20] * 5).encode()])
+    monkeypatch.setattr(evaluation, "payload", None)
+    edits = [[b"JSON.SET", b"a", b"$[%d][*]" % at, b'{"%b":1}' % (b"n" * 100_000)] for at in range(5)]
+    assert f"exceed {RESULT_BYTES_MAX} bytes" in refusal(cluster, *edits, "RENAME a b")
 
 
 def test_a_value_with_too_many_elements_is_refused_unread(cluster, monkeypatch):
