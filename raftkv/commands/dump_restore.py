@@ -9,15 +9,13 @@ from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_er
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command, lookup
 from raftkv.commands.traits import ExecutedCommand, Growth
-from raftkv.documents.document import Document
 from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
 from raftkv.store.rdb.reader import UnsupportedError
-from raftkv.store.sizes import total_bytes
-from raftkv.store.value_types.base import ContainerType, PayloadError, Replay
+from raftkv.store.value_types.base import PayloadError, Replay
 from raftkv.store.value_types.registry import value_type_of
 
 _FREQ_MAX: Final = 255
@@ -39,12 +37,7 @@ _FREQ_MAX: Final = 255
 def dump(ctx: Context, argv: Argv) -> Reply:
     if (value := ctx.db.get(argv[1])) is None:
         return None
-    # The size of the payload is known only once its parts exist, so these must fit first.
-    if type(value := ctx.db.without_expired_fields(value)) is Document:
-        return writer.payload(Document(value.text_within(ctx.require_memory)), ctx.require_memory)
-    copies = 1 if isinstance(value_type_of(value), ContainerType) else 2  # the others are packed, and then framed
-    ctx.require_memory(copies * total_bytes(b"", value))
-    return writer.payload(value, ctx.require_memory)
+    return writer.payload(ctx.db.without_expired_fields(value), ctx.require_memory)
 
 
 def _parse_options(args: Argv) -> tuple[bool, bool]:

@@ -55,12 +55,11 @@ def little_endian(numbers: array[Any]) -> bytes:
     return numbers.tobytes()
 
 
-def compacted(parts: Iterable[bytes]) -> list[bytes]:
-    """Return fewer byte strings with the same concatenation."""
-    rest, found = iter(parts), []
+def compacted(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield fewer byte strings with the same concatenation."""
+    rest = iter(parts)
     while chunk := [*islice(rest, CHUNK_PARTS)]:
-        found += _compacted(chunk)
-    return found
+        yield from _compacted(chunk)
 
 
 def _compacted(chunk: list[Any]) -> list[bytes]:

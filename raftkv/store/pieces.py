@@ -96,7 +96,7 @@ def pack_generated(parts: Callable[[], Iterable[Part]]) -> Iterator[bytes]:
 
 
 def _lengths_and_contents(code: str, parts: Iterable[Part], again: Callable[[], Iterable[Part]]) -> Iterator[bytes]:
-    kept, size = [], 0
+    kept, size = list[bytes](), 0
     for chunk in _in_chunks(parts):
         lengths = [*map(len, chunk)]
         yield struct.pack(f"<{len(chunk)}{code}", *lengths)

@@ -6,12 +6,8 @@ Later changes are recorded and sent after the RDB file (:mod:`raftkv.server.redi
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
-import signal
-import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -21,12 +17,12 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.rdb_export import export_rdb
 from raftkv.replicator import Replicator
 from raftkv.server.client_state import Client, ReplicaOptions, completed
+from raftkv.server.redis_replicas.child import ChildOutput
 from raftkv.server.redis_replicas.stream import CHUNK_BYTES, ReplicaStream
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Logger, contain, containment
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb.writer import Modules
-from raftkv.util import forked
 from raftkv.util.clock import Clock
 
 COPIES_MAX: Final = 2
@@ -66,8 +62,6 @@ class RedisReplicas(Component):
         self._streams: list[ReplicaStream] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._copies = 0
-        self._children: list[int] = []
-        """Killed child processes that have yet to be reaped."""
 
     def __iter__(self) -> Iterator[ReplicaStream]:
         """Iterate over the replicas that are syncing or streaming."""
@@ -106,9 +100,10 @@ class RedisReplicas(Component):
         try:
             await self._caught_up()
             stream = ReplicaStream(client, lambda: self._machine.keyspace, self._clock.monotonic, modules=self._modules)
-            parent_end, child_end = socket.socketpair()
-            with parent_end, child_end:
-                await self._copy(stream, parent_end, child_end, announced=announced)
+            await self._copy(stream, announced=announced)
+        except ChildProcessError as error:
+            self._log.error("full sync to a Redis replica failed", reason=str(error))
+            client.close()
         except ConnectionError:
             client.close()
         finally:
@@ -122,35 +117,25 @@ class RedisReplicas(Component):
         except RaftKVError as error:
             raise CommandError(error.message, code="NOMASTERLINK") from None  # a Redis replica retries on this code
 
-    async def _copy(
-        self, stream: ReplicaStream, parent_end: socket.socket, child_end: socket.socket, *, announced: bool
-    ) -> None:
+    async def _copy(self, stream: ReplicaStream, *, announced: bool) -> None:
         client = stream.client
         options = client.replica or ReplicaOptions()
         began = self._clock.monotonic()
         # Do not yield to the event loop between the fork and the start of change tracking, or changes would be lost.
-        into = child_end.fileno()
         sized = not options.eof
         try:
-            child = forked.start(
-                "a full sync to a Redis replica", lambda: self._write(into, options, sized=sized), {into}
-            )
+            child = ChildOutput("a full sync to a Redis replica", lambda: self._write(options, sized=sized))
         except OSError as error:
             raise CommandError(f"cannot fork a process for the full sync: {error.strerror}") from error
-        finally:
-            child_end.close()
         if not options.rdb_only:
             stream.mark_field_ttls()
             self._streams.append(stream)
             self._listen()
         self._log.info("full sync to a Redis replica started", client=client.address)
         try:
-            size = await self._transfer(stream, parent_end, child, announced=announced, sized=sized)
+            with child:
+                size = await self._transfer(stream, child, announced=announced, sized=sized)
         except BaseException:
-            with suppress(ChildProcessError):  # the transfer has reaped it, so its pid must not be used again
-                if forked.exit_status(child) is None:
-                    os.kill(child, signal.SIGKILL)
-                    self._children.append(child)
             self._drop(stream)
             raise
         self._log.info(
@@ -166,8 +151,8 @@ class RedisReplicas(Component):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _write(self, pipe: int, options: ReplicaOptions, *, sized: bool) -> None:
-        """Write the RDB file, preceded by its size if ``sized``. Runs in the forked child."""
+    def _write(self, options: ReplicaOptions, *, sized: bool) -> Iterator[bytes]:
+        """Yield the RDB file, preceded by its size if ``sized``. Runs in the forked child."""
         facts = {"raftkv-ver": __version__, "redis-bits": "64", "ctime": str(self._clock.wall_ms() // 1000)}
         eventual_databases = self._eventual() if options.rdb_only else {}
         # A streaming replica gets functions and field TTLs as commands instead, which an older Redis ignores.
@@ -181,40 +166,22 @@ class RedisReplicas(Component):
             modules="all" if options.rdb_only else self._modules,
             field_ttls=options.rdb_only,
         )
-        with os.fdopen(pipe, "wb", 0) as file:
-            if sized:
-                file.write(sum(map(len, read())).to_bytes(SIZE_BYTES, "big"))
-            for chunk in read():
-                rest = memoryview(chunk)
-                while rest:
-                    rest = rest[os.write(pipe, rest) :]
+        if sized:
+            yield sum(map(len, read())).to_bytes(SIZE_BYTES, "big")
+        yield from read()
 
-    async def _transfer(
-        self, stream: ReplicaStream, source: socket.socket, child: int, *, announced: bool, sized: bool
-    ) -> int:
-        """Relay the RDB file from the child to the client and return its size. Raises ConnectionError if either side
-        fails.
+    async def _transfer(self, stream: ReplicaStream, child: ChildOutput, *, announced: bool, sized: bool) -> int:
+        """Relay the RDB file from the child to the client and return its size. Raises ConnectionError or
+        ChildProcessError.
         """
-        # Read the socket directly, without an asyncio transport. If a transport's set-up is cancelled, uvloop closes
-        # the descriptor, and the socket object then closes it again.
-        source.setblocking(False)
-        receive = partial(asyncio.get_running_loop().sock_recv, source)
         mark = secrets.token_hex(MARK_BYTES).encode()
         head = b"+FULLRESYNC %s 0\r\n" % self._run_id.encode() if announced else b""
-        size = await receive(SIZE_BYTES) if sized else b""  # the child sends the size in a single write
-        if sized and len(size) < SIZE_BYTES:
-            raise ConnectionError("the copy could not be written")
+        size = await child.read(SIZE_BYTES) if sized else b""  # the child sends the size in a single write
         await stream.send(head + (b"$%d\r\n" % int.from_bytes(size, "big") if sized else b"$EOF:%s\r\n" % mark))
         sent = 0
-        while chunk := await receive(CHUNK_BYTES):
+        while chunk := await child.read(CHUNK_BYTES):
             await stream.send(chunk)
             sent += len(chunk)
-            await asyncio.sleep(0)  # both awaits above can finish without suspending, so yield to other clients
-        while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- the child closed its socket and is exiting, and no event signals that
-            await asyncio.sleep(0.001)
-        if status:
-            self._log.error("full sync to a Redis replica failed", reason=str(forked.failure(status) or "see above"))
-            raise ConnectionError("the copy could not be written")
         if not sized:
             await stream.send(mark)
         return sent
@@ -222,7 +189,11 @@ class RedisReplicas(Component):
     async def _follow(self, stream: ReplicaStream) -> None:
         try:
             with contain("listener", stream.client.close):
-                await stream.follow()
+                try:
+                    await stream.follow()
+                except ChildProcessError as error:
+                    self._log.error("sending a large value to a Redis replica failed", reason=str(error))
+                    stream.client.close()
         finally:
             self._drop(stream)
 
@@ -236,11 +207,6 @@ class RedisReplicas(Component):
         self._machine.listen(self, wanted=bool(self._streams))
 
     # ------------------------------------------------------------ lifecycle
-    def step(self) -> None:
-        """Reap killed child processes. Called periodically."""
-        if self._children:
-            self._children = [child for child in self._children if forked.exit_status(child) is None]
-
     async def stop(self) -> None:
         """Cancel the streams at shutdown, after the node has closed its clients."""
         for task in self._tasks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from copy import copy
 from decimal import Context, Decimal
 from typing import Final, Self
@@ -92,6 +92,12 @@ class Sketch(Journaled, ABC):
         """Serialize the header and the tables."""
         header = self.header()
         return b"".join([_HEADER_SIZE.pack(len(header)), header, *(page for t in self.tables for page in t.pages)])
+
+    def packed_chunks(self) -> Iterator[bytes]:
+        """Yield :meth:`pack` in parts."""
+        yield _HEADER_SIZE.pack(sum(map(len, self.header_chunks())))
+        yield from self.header_chunks()
+        yield from (bytes(page) for table in self.tables for page in table.pages)
 
     @classmethod
     def unpack(cls, raw: bytes) -> Self:

@@ -8,8 +8,10 @@ from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.store.parts import compacted
+from raftkv.store.pieces import LongPart, Part
 from raftkv.store.rdb.encodings import Unpack
 
+PLAIN_STRING: Final = 0
 MODULE: Final = 7
 """The RDB type of all module values. The value consists of a module ID, tagged fields and :data:`MODULE_END`."""
 MODULE_END: Final = 0
@@ -47,9 +49,16 @@ def length(size: int) -> bytes:
     return _LONG.pack(0x80, size) if size < 1 << 32 else _LONGER.pack(0x81, size)
 
 
-def write_strings(strings: Iterable[bytes], count: int) -> list[bytes]:
+def write_string(string: Part) -> Iterator[bytes]:
+    """Encode a string with its length."""
+    yield length(len(string))
+    yield from string.chunks() if isinstance(string, LongPart) else (string,)
+
+
+def write_strings(strings: Iterable[bytes], count: int) -> Iterator[bytes]:
     """Encode an element count, followed by each string with its length."""
-    return [length(count), *compacted(chain.from_iterable((length(len(string)), string) for string in strings))]
+    yield length(count)
+    yield from compacted(chain.from_iterable((length(len(string)), string) for string in strings))
 
 
 # ------------------------------------------------------------------ reading

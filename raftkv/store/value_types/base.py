@@ -276,12 +276,14 @@ class ValueType(ABC, Generic[T]):
     """The cluster version from which RESTORE accepts this type. A new type must name the version that introduces it."""
 
     @abstractmethod
-    def write_rdb(self, value: T, /) -> list[bytes]:
-        """Serialize the part of a value's RDB record that follows the key."""
+    def write_rdb(self, value: T, /) -> Iterable[bytes]:
+        """Serialize the part of a value's RDB record that follows the key. A type whose values can be large generates the
+        parts one by one, so that they are never all in memory.
+        """
 
-    def without_module(self, value: T, /) -> Any:
-        """Return the value to send to a Redis replica that has no modules."""
-        return value
+    def without_module(self, value: T, /) -> tuple[int, Iterable[bytes]]:
+        """Return the RDB type and the encoding to send to a Redis replica that has no modules."""
+        return self.rdb_type, self.write_rdb(value)
 
 
 class ContainerType(ValueType[T]):

@@ -162,13 +162,12 @@ class ExpiringHashType(ValueType[ExpiringHash]):
     def equal(self, value: ExpiringHash, other: ExpiringHash, /) -> bool:
         return value.fields == other.fields and value.deadlines == other.deadlines
 
-    def write_rdb(self, value: ExpiringHash, /) -> list[bytes]:
+    def write_rdb(self, value: ExpiringHash, /) -> Iterator[bytes]:
         first_ms, deadlines = value.first_ms, value.deadlines
-        rows = [first_ms.to_bytes(_TIME_BYTES, "little"), length(len(value))]
+        yield first_ms.to_bytes(_TIME_BYTES, "little") + length(len(value))
         for name, content in value.fields.items():
             offset = deadlines[name] - first_ms + 1 if name in deadlines else 0
-            rows += (length(offset), length(len(name)), name, length(len(content)), content)
-        return rows
+            yield b"".join((length(offset), length(len(name)), name, length(len(content)), content))
 
 
 def _deadlines_in(elements: list[Any]) -> list[tuple[bytes, int]]:

@@ -80,7 +80,7 @@ class HashType(ContainerType[HashValue]):
     def add_commands(self, key: bytes, elements: list[_Field], /) -> list[list[bytes]]:
         return [[b"HSET", key, *chain.from_iterable(elements)]]
 
-    def write_rdb(self, value: HashValue, /) -> list[bytes]:
+    def write_rdb(self, value: HashValue, /) -> Iterator[bytes]:
         return write_strings(chain.from_iterable(value.items()), len(value))
 
 

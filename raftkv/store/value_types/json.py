@@ -6,11 +6,21 @@ from collections.abc import Iterator, Mapping
 from sys import getsizeof
 from typing import ClassVar, Final
 
-from raftkv.documents import text
+from raftkv.documents import pieces, text
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined
-from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
+from raftkv.store.rdb.primitives import (
+    MODULE,
+    MODULE_END,
+    MODULE_STRING,
+    PLAIN_STRING,
+    ReadElements,
+    Reader,
+    length,
+    module_id,
+    write_string,
+)
 from raftkv.store.value_types.base import ValueType
 from raftkv.store.value_types.registry import register
 from raftkv.util.undo import UndoLog
@@ -96,12 +106,17 @@ class JsonType(ValueType[Document]):
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"JSON.SET", key, b"$", elements[0]]]
 
-    def write_rdb(self, value: Document, /) -> list[bytes]:
-        written = value.text()
-        return [length(_TEXT_ENCODINGS[-1]), length(MODULE_STRING), length(len(written)), written, length(MODULE_END)]
+    def write_rdb(self, value: Document, /) -> Iterator[bytes]:
+        yield length(_TEXT_ENCODINGS[-1]) + length(MODULE_STRING)
+        yield from self._write_text(value)
+        yield length(MODULE_END)
 
-    def without_module(self, value: Document, /) -> bytes:
-        return value.text()
+    def without_module(self, value: Document, /) -> tuple[int, Iterator[bytes]]:
+        return PLAIN_STRING, self._write_text(value)
+
+    def _write_text(self, value: Document) -> Iterator[bytes]:
+        is_large = not value.parsed_bytes and self.is_large(value)
+        yield from write_string(joined(lambda: pieces.split(value.open()[0])) if is_large else value.text())
 
 
 JSON: Final = register(JsonType())

@@ -82,7 +82,7 @@ class ListType(ContainerType[ListValue]):
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"RPUSH", key, *elements]]
 
-    def write_rdb(self, value: ListValue, /) -> list[bytes]:
+    def write_rdb(self, value: ListValue, /) -> Iterator[bytes]:
         return write_strings(value, len(value))
 
 

@@ -19,7 +19,17 @@ from raftkv.store.probabilistic.t_digest import TDigest, capacity_for
 from raftkv.store.probabilistic.top_k import Entry, TopK
 from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.modules.fields import Fields
-from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
+from raftkv.store.rdb.primitives import (
+    MODULE,
+    MODULE_END,
+    MODULE_STRING,
+    PLAIN_STRING,
+    ReadElements,
+    Reader,
+    length,
+    module_id,
+    write_string,
+)
 from raftkv.store.value_types.base import PayloadError, ValueType
 from raftkv.store.value_types.registry import register
 from raftkv.util.undo import UndoLog
@@ -35,13 +45,16 @@ _HEAP_ENTRY: Final = struct.Struct("<IIQI4x")
 """The fingerprint, length, address and count of an item in the heap of Redis's top-k sketch."""
 
 
-def _encode(field: _Field) -> bytes:
+def _encode(field: _Field) -> Iterator[bytes]:
     if isinstance(field, int):
-        return _UNSIGNED_TAG + length(field)
-    if isinstance(field, float):
-        return _DOUBLE_TAG + struct.pack("<d", field)
-    size, parts = (len(field), [field]) if isinstance(field, bytes) else (field.size, field.pages)
-    return b"".join([length(MODULE_STRING), length(size), *parts])
+        yield _UNSIGNED_TAG + length(field)
+    elif isinstance(field, float):
+        yield _DOUBLE_TAG + struct.pack("<d", field)
+    elif isinstance(field, bytes):
+        yield length(MODULE_STRING) + length(len(field)) + field
+    else:
+        yield length(MODULE_STRING) + length(field.size)
+        yield from map(bytes, field.pages)
 
 
 def _reader(what: str, read: Callable[[Fields], Sketch]) -> ReadElements:
@@ -205,17 +218,19 @@ class ProbabilisticType(ValueType[_S]):
         return [b"RESTORE", key, b"%d" % (expire_at_ms or 0), payload, b"REPLACE", b"ABSTTL"]
 
     def equal(self, value: _S, other: _S, /) -> bool:
-        return self.write_rdb(value) == self.write_rdb(other)
+        return [*self.write_rdb(value)] == [*self.write_rdb(other)]
 
     def format_element(self, element: bytes, _text: Callable[[bytes], str], /) -> str:
         return f"{self.name} of {len(element)} bytes"
 
-    def write_rdb(self, value: _S, /) -> list[bytes]:
-        module = module_id(self.name, self.module_encoding)
-        return [length(module), *map(_encode, self.rdb_fields(value)), length(MODULE_END)]
+    def write_rdb(self, value: _S, /) -> Iterator[bytes]:
+        yield length(module_id(self.name, self.module_encoding))
+        for field in self.rdb_fields(value):
+            yield from _encode(field)
+        yield length(MODULE_END)
 
-    def without_module(self, value: _S, /) -> bytes:
-        return value.pack()
+    def without_module(self, value: _S, /) -> tuple[int, Iterator[bytes]]:
+        return PLAIN_STRING, write_string(joined(value.packed_chunks))
 
 
 class BloomFilterType(ProbabilisticType[BloomFilter]):

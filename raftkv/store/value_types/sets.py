@@ -72,7 +72,7 @@ class SetType(ContainerType[IndexedSet]):
     def equal(self, value: IndexedSet, other: IndexedSet, /) -> bool:
         return set(value) == set(other)
 
-    def write_rdb(self, value: IndexedSet, /) -> list[bytes]:
+    def write_rdb(self, value: IndexedSet, /) -> Iterator[bytes]:
         return write_strings(value, len(value))
 
 

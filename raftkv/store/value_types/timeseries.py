@@ -9,7 +9,17 @@ from typing import Any, ClassVar, Final
 from raftkv.fast.plain_accounting import measure_objects
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined
 from raftkv.store.rdb.footer import with_footer
-from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
+from raftkv.store.rdb.primitives import (
+    MODULE,
+    MODULE_END,
+    MODULE_STRING,
+    PLAIN_STRING,
+    ReadElements,
+    Reader,
+    length,
+    module_id,
+    write_string,
+)
 from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Samples
 from raftkv.store.timeseries.series import TimeSeries, pack_columns, packs_partial_buckets, unpack_columns
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueIndexes, ValueType
@@ -45,9 +55,10 @@ LATER_READERS: Final[dict[int, ReadElements]] = {_PARTIAL_ENCODING: partial(_rea
 """For imports, and for RESTORE from cluster version 10 on."""
 
 
-def _module_value(packed: bytes) -> list[bytes]:
-    encoding = _PARTIAL_ENCODING if packs_partial_buckets(packed) else _ENCODING
-    return [length(encoding), length(MODULE_STRING), length(len(packed)), packed, length(MODULE_END)]
+def _module_value(packed: Part, *, partial_buckets: bool) -> Iterator[bytes]:
+    yield length(_PARTIAL_ENCODING if partial_buckets else _ENCODING) + length(MODULE_STRING)
+    yield from write_string(packed)
+    yield length(MODULE_END)
 
 
 class TimeSeriesType(ValueType[TimeSeries]):
@@ -109,7 +120,10 @@ class TimeSeriesType(ValueType[TimeSeries]):
         return TimeSeries.join()
 
     def digest_parts(self, value: TimeSeries, /) -> list[Part]:
-        return [joined(value.split) if self.is_large(value) else value.pack()]
+        return [self._packed(value)]
+
+    def _packed(self, value: TimeSeries) -> Part:
+        return joined(value.split) if self.is_large(value) else value.pack()
 
     def element_bytes(self, value: TimeSeries, /) -> int:
         labels = sum(2 * BYTES_OVERHEAD + len(name) + len(text) for name, text in value.settings.labels)
@@ -154,15 +168,17 @@ class TimeSeriesType(ValueType[TimeSeries]):
     def format_element(self, element: bytes, _text: Callable[[bytes], str], /) -> str:
         return repr(TimeSeries.unpack(element))
 
-    def write_rdb(self, value: TimeSeries, /) -> list[bytes]:
-        return _module_value(value.pack())
+    def write_rdb(self, value: TimeSeries, /) -> Iterator[bytes]:
+        return _module_value(self._packed(value), partial_buckets=value.has_partial_buckets)
 
-    def without_module(self, value: TimeSeries, /) -> bytes:
-        return value.pack()
+    def without_module(self, value: TimeSeries, /) -> tuple[int, Iterator[bytes]]:
+        return PLAIN_STRING, write_string(self._packed(value))
 
 
 def _restore(key: bytes, packed: bytes, expire_at_ms: int | None) -> list[bytes]:
-    payload = with_footer(b"".join([bytes([MODULE]), *_module_value(packed)]))
+    payload = with_footer(
+        b"".join([bytes([MODULE]), *_module_value(packed, partial_buckets=packs_partial_buckets(packed))])
+    )
     return [b"RESTORE", key, b"%d" % (expire_at_ms or 0), payload, b"REPLACE", b"ABSTTL"]
 
 

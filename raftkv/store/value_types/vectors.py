@@ -12,11 +12,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 from typing import ClassVar, Final, NamedTuple
 
-from raftkv.fast import HashValue
 from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, unpack_parts
 from raftkv.store.pieces import Joining, Part, joined, pack_generated, pack_rows, unpack_rows
-from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
+from raftkv.store.rdb.primitives import (
+    MODULE,
+    MODULE_END,
+    MODULE_STRING,
+    ReadElements,
+    Reader,
+    length,
+    module_id,
+    write_string,
+)
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueType
+from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.registry import register
 from raftkv.util.undo import UndoLog
 from raftkv.vectors import indexing
@@ -209,21 +218,23 @@ class VectorSetType(ValueType[VectorSet]):
     def format_element(self, element: Element, text: Callable[[bytes], str], /) -> str:
         return f'"{text(element.name)}": {element.record[:16].hex()}... {text(element.attributes)}'.rstrip()
 
-    def write_rdb(self, value: VectorSet, /) -> list[bytes]:
+    def write_rdb(self, value: VectorSet, /) -> Iterator[bytes]:
         quantization, dimensions, links = value.layout
         header = (dimensions, len(value), quantization | links << 8, _HAS_ATTRIBUTES)
-        rows = [length(_OWN_MODULE), *map(_unsigned, header)]
+        yield from (length(_OWN_MODULE), *map(_unsigned, header))
         for name in value.names:
             record = value.records[name]
-            rows += map(_string, (name, value.attributes.get(name, b""), record[: -TRAILER.size]))
-            rows += (_unsigned(1), _unsigned(int.from_bytes(record[-TRAILER.size :], "little")))
-        return [*rows, length(MODULE_END)]
+            yield from map(_string, (name, value.attributes.get(name, b""), record[: -TRAILER.size]))
+            yield _unsigned(1) + _unsigned(int.from_bytes(record[-TRAILER.size :], "little"))
+        yield length(MODULE_END)
 
-    def without_module(self, value: VectorSet, /) -> HashValue:
+    def without_module(self, value: VectorSet, /) -> tuple[int, Iterator[bytes]]:
         """Return a hash of the float32 vectors by name."""
         from raftkv.vectors.records import decode
 
-        return HashValue((name, decode(value.layout, value.records[name]).tobytes()) for name in value.names)
+        pairs = ((name, decode(value.layout, value.records[name]).tobytes()) for name in value.names)
+        strings = chain.from_iterable(pairs)  # not compacted, because a thousand vectors can be large
+        return HASH.rdb_type, chain([length(len(value))], chain.from_iterable(map(write_string, strings)))
 
 
 VECTOR_SET: Final = register(VectorSetType())

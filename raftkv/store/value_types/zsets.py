@@ -120,9 +120,10 @@ class SortedSetType(ContainerType[ZSet]):
         member, score = element
         return f'"{text(member)}": {_score_text(score).decode()}'
 
-    def write_rdb(self, value: ZSet, /) -> list[bytes]:
+    def write_rdb(self, value: ZSet, /) -> Iterator[bytes]:
         rows = ((length(len(member)), member, struct.pack("<d", score)) for member, score in value.scores.items())
-        return [length(len(value)), *compacted(chain.from_iterable(rows))]
+        yield length(len(value))
+        yield from compacted(chain.from_iterable(rows))
 
 
 ZSET: Final = register(SortedSetType())

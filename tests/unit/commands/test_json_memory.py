@@ -13,6 +13,7 @@ from raftkv.machine.memory import jobs_group
 from raftkv.store.cold import value_digest
 from raftkv.store.dump import dump
 from raftkv.store.jobs import JobLimits
+from raftkv.store.value_types.lists import LIST
 from raftkv.versions import V10
 from tests.unit.history.command_node import Node
 
@@ -140,6 +141,12 @@ def test_a_payload_that_does_not_fit_is_refused_before_it_is_written(kind):
     node = limited(*OTHER_TYPES[kind]())
     assert_refused_early(node, "DUMP k")
     assert type(node.write("DUMP k", version=V10)) is bytes
+
+
+def test_dump_does_not_measure_a_collection_first(monkeypatch):
+    node = Node("RPUSH k a")
+    monkeypatch.setattr(type(LIST), "element_bytes", None)
+    assert type(node.read("DUMP k")) is bytes
 
 
 @pytest.mark.parametrize(("length", "tail"), [(MIB, "😀"), (10 * MIB, "a")])

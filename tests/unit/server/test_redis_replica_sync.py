@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import struct
 import tempfile
 from contextlib import ExitStack, suppress
 from types import SimpleNamespace
@@ -13,12 +14,12 @@ import pytest
 import uvloop
 
 from raftkv.commands.registry import Context
+from raftkv.fast import HashValue
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import Client, ReplicaOptions
 from raftkv.server.redis_replicas import RedisReplicas, stream
 from raftkv.server.telemetry import get_logger
 from raftkv.store.rdb.payloads import decode_payload
-from raftkv.store.value_types.registry import value_type_of
 from raftkv.util.clock import SystemClock
 
 
@@ -61,7 +62,7 @@ def test_the_stream_rests_after_a_slow_key_even_if_it_was_the_last(monkeypatch):
         pauses.append(seconds)
         client.closing = len(pauses) == 3
 
-    def slow_payload(_value):
+    def slow_payload(*_):
         clock.now += 3
         return b""
 
@@ -98,10 +99,18 @@ def test_a_child_that_fails_is_neither_killed_nor_reaped_again(monkeypatch):
     assert killed == []
 
 
-@pytest.mark.parametrize("command", ["VADD k VALUES 1 1 a", "TS.ADD k 1 1", "JSON.SET k $ 1"])
+@pytest.mark.parametrize(
+    "command", ["VADD k VALUES 1 1 a", "TS.ADD k 1 1", "JSON.SET k $ 1", "BF.ADD k a", "TOPK.RESERVE k 3"]
+)
 def test_a_module_type_has_a_plain_form_that_can_be_sent(command):
     machine = StateMachine()
     machine.runner.run(Context(machine.keyspace), [command.encode().split()])
     value = machine.keyspace[0].get(b"k")
-    plain = value_type_of(value).without_module(value)
-    assert decode_payload(stream.writer.payload(plain)) == plain
+    plain = decode_payload(stream.writer.payload(value, modules="none"))
+    assert plain == (
+        HashValue([(b"a", struct.pack("<f", 1))])
+        if "VADD" in command
+        else value.text()
+        if "JSON" in command
+        else value.pack()
+    )

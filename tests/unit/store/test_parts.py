@@ -25,7 +25,7 @@ def test_chunks_change_no_byte(monkeypatch, count):
     assert b"".join(parts.compacted(items)) == b"".join(items)
 
 
-@pytest.mark.parametrize("work", [LIST.pack, LIST.write_rdb, value_digest])
+@pytest.mark.parametrize("work", [LIST.pack, lambda value: [*LIST.write_rdb(value)], value_digest])
 def test_a_long_list_needs_no_object_for_each_element(work):
     value = ListValue([b"abc"] * 50_000)
     tracemalloc.start()

@@ -62,7 +62,7 @@ def history(seed):
             case 5:
                 stream = Stream.unpack(stream.pack())
         yield stream.first_entry_id, stream.last_entry_id, stream.memory(), stream.pack()
-    yield list(stream), stream.between(ID_MIN, ID_MAX), list(stream.digest_parts()), STREAM.write_rdb(stream)
+    yield list(stream), stream.between(ID_MIN, ID_MAX), list(stream.digest_parts()), list(STREAM.write_rdb(stream))
 
 
 @pytest.mark.parametrize("seeds", [range(3), in_soak(range(3, 3 + scaled(100)))], ids=str)

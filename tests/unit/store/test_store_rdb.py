@@ -63,5 +63,5 @@ def test_chunks_are_bounded_except_for_a_large_value():
     keyspace[0].set(b"large", b"v" * 10_000_000)
     sizes = list(map(len, writer.dump(keyspace.databases, {})))
     assert len(sizes) > 5
-    assert sum(size > 10_000_000 for size in sizes) == 1
+    assert sum(size >= 10_000_000 for size in sizes) == 1
     assert max(size for size in sizes if size < 10_000_000) < 2 * writer.CHUNK_BYTES

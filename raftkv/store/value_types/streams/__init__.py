@@ -125,7 +125,7 @@ class StreamType(ValueType[Stream]):
     def format_element(self, element: KeylessCommand, text: Callable[[bytes], str], /) -> str:
         return " ".join(map(text, element))
 
-    def write_rdb(self, value: Stream, /) -> list[bytes]:
+    def write_rdb(self, value: Stream, /) -> Iterator[bytes]:
         return rdb_writer.parts(value)
 
 

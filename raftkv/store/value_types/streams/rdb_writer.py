@@ -23,7 +23,7 @@ SAME_FIELDS: Final = 2
 _U64: Final = 1 << 64
 
 
-def parts(stream: Stream) -> list[bytes]:
+def parts(stream: Stream) -> Iterator[bytes]:
     """Serialize a stream."""
 
     def numbers(*ids: Id) -> Iterator[bytes]:
@@ -31,15 +31,15 @@ def parts(stream: Stream) -> list[bytes]:
             yield from map(length, struct.unpack(">QQ", item))
 
     blocks = [block for block in stream.blocks if block.live]
-    found = [length(len(blocks))]
+    yield length(len(blocks))
     for block in (stored.opened() for stored in blocks):
         packed = stream_node(block) or node(block)
-        found += (length(len(block.first)), block.first, length(len(packed)), packed)
-    found += (length(len(stream)), *numbers(stream.last_id, stream.first_entry_id, stream.deleted_id))
-    found += (length(stream.added), length(len(stream.groups)))
+        yield from (length(len(block.first)), block.first, length(len(packed)), packed)
+    yield from (length(len(stream)), *numbers(stream.last_id, stream.first_entry_id, stream.deleted_id))
+    yield from (length(stream.added), length(len(stream.groups)))
     for name, group in stream.groups.items():
-        found += (length(len(name)), name, *numbers(group.last_id), length(group.read % _U64), *_pending(group))
-    return found
+        yield from (length(len(name)), name, *numbers(group.last_id), length(group.read % _U64))
+        yield from _pending(group)
 
 
 def node(block: Block) -> bytes:

@@ -1,0 +1,70 @@
+"""Serializes data for a Redis replica in a forked child, which sees the state at the time of the fork.
+
+The child writes only as fast as the parent reads, so neither holds more than a chunk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+from collections.abc import Callable, Iterable
+from typing import Final, Self
+
+from raftkv.util import forked
+
+_POLL_S: Final = 0.001
+_REAP_S: Final = 0.1
+
+
+class ChildOutput:
+    """The bytes that a forked child generates. Leaving the ``with`` block kills a child that is still running."""
+
+    def __init__(self, what: str, chunks: Callable[[], Iterable[bytes]], *, borrows: bool = True) -> None:
+        """Fork at once, as :func:`raftkv.util.forked.start` does. Raises OSError."""
+
+        def write() -> None:
+            with os.fdopen(into, "wb") as file:
+                file.writelines(chunks())
+
+        self._socket, child_end = socket.socketpair()
+        with child_end:
+            into = child_end.fileno()
+            try:
+                self._child = forked.start(what, write, {into}, borrows=borrows)
+            except OSError:
+                self._socket.close()
+                raise
+        self._socket.setblocking(False)
+        self._status: int | None = None
+
+    async def read(self, size: int) -> bytes:
+        """Return up to ``size`` bytes, or none after the last. Raises ChildProcessError if the child has failed."""
+        await asyncio.sleep(0)  # reading and sending can both finish without suspending, so yield to other clients
+        # Read the socket directly, without an asyncio transport. If a transport's set-up is cancelled, uvloop closes
+        # the descriptor, and the socket object then closes it again.
+        if chunk := await asyncio.get_running_loop().sock_recv(self._socket, size):
+            return chunk
+        while not self._has_exited():  # noqa: ASYNC110 -- the child closed its socket and is exiting, and no event signals that
+            await asyncio.sleep(_POLL_S)
+        if self._status:
+            raise ChildProcessError(forked.failure(self._status) or f"the child exited with status {self._status}")
+        return b""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._kill()
+        self._socket.close()
+
+    def _has_exited(self) -> bool:
+        if self._status is None:  # once the child has been reaped, its pid must not be used again
+            self._status = forked.exit_status(self._child)
+        return self._status is not None
+
+    def _kill(self) -> None:
+        if not self._has_exited():
+            os.kill(self._child, signal.SIGKILL)
+            asyncio.get_running_loop().call_later(_REAP_S, self._kill)
