@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from raftkv.documents import pieces
+from raftkv.documents.text import REPLY_COPIES
 from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.expressions.parser import Expression, parse_expression
 from raftkv.indexes.expressions.values import Value, from_json, size_of, to_number
@@ -21,6 +23,23 @@ def parse_filter(text: bytes) -> Expression:
     if expression.steps > SMALL_STEPS_MAX // 2:
         raise LimitError(f"the FILTER of an index has at most {SMALL_STEPS_MAX} tokens; use a shorter one")
     return expression
+
+
+def _within(item: Any, work: WorkBudget) -> Value:
+    """Like :func:`from_json`, but stop as soon as the text is too long for the remaining work. Raises LimitError."""
+    length_max = BYTES_PER_UNIT * (work.left + 1)
+
+    def require(size: int) -> None:
+        if size > REPLY_COPIES * length_max:
+            raise LimitError("the text is too long")
+
+    if type(item) not in (list, dict):
+        return from_json(item[:length_max] if type(item) is str else item)
+    try:
+        return pieces.write(item, require)
+    except LimitError:
+        work.charge(work.left + 1)
+        raise
 
 
 class DocumentFilter:
@@ -56,7 +75,7 @@ class DocumentFilter:
         field = self._fields.get(name)
         if self._on_json:
             found = [] if field is None or field.path is None else field.path.find(source, work)
-            value = from_json(found[0].value) if found else None
+            value = _within(found[0].value, work) if found else None
             work.spend(size_of(value) // BYTES_PER_UNIT)
             return value
         raw: bytes | None = source.get(name if field is None else field.identifier)

@@ -69,7 +69,7 @@ class GeoIndex(FieldIndex):
         texts = scalars(found)
         if not {str}.issuperset(map(type, texts)):
             raise InvalidValueError("Invalid geo string")
-        return [self._from_hash(utf8(text))[0] for text in texts]
+        return [self._from_hash(utf8(text[: _TEXT_BYTES_MAX + 1]))[0] for text in texts]
 
     def set_values(self, key: bytes, values: Sequence[int]) -> None:
         self._sorted.set_values(key, values)

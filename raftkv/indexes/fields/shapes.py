@@ -62,7 +62,7 @@ class ShapeIndex(FieldIndex):
         texts = [value for value in found if value is not None]
         if len(texts) > 1 or (texts and type(texts[0]) is not str):
             raise InvalidValueError("a GEOSHAPE field holds one string")
-        return self._from_hash(utf8(texts[0])) if texts else ()
+        return self._from_hash(utf8(texts[0][: wkt.TEXT_BYTES_MAX + 1])) if texts else ()
 
     def set_values(self, key: bytes, values: Sequence[Figure]) -> None:
         self.document_bytes += _bytes_of(values[0] if values else None) - _bytes_of(self.figures.pop(key, None))

@@ -70,7 +70,11 @@ class TermIndex(FieldIndex):
         return _limited([raw])
 
     def _from_json(self, found: list[Any]) -> Sequence[bytes]:
-        return _limited([*map(self._text_of, scalars(found))])
+        texts, left = [], TEXT_BYTES_MAX + 1
+        for value in scalars(found):  # text beyond the limit is not copied
+            texts.append(self._text_of(value[: max(left, 0)] if type(value) is str else value))
+            left -= len(texts[-1])
+        return _limited(texts)
 
     def _text_of(self, value: Any) -> bytes:
         if type(value) is not str:

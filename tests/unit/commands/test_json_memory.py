@@ -3,12 +3,16 @@
 import json
 import tracemalloc
 from array import array
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.documents import pieces
+from raftkv.documents.paths import parse_index_path
 from raftkv.errors import CommandError
 from raftkv.hooks.checks import why_unchecked
+from raftkv.indexes.expressions import document_filter
 from raftkv.machine.memory import jobs_group
 from raftkv.store.cold import value_digest
 from raftkv.store.dump import dump
@@ -118,6 +122,34 @@ def test_shared_names_are_not_expanded_at_once_by_history_snapshots_or_digests()
     assert peak_of(node.write, "JSON.SET d:1 $.small 1")[1] < PEAK_MAX
     assert peak_of(lambda: sum(map(len, dump(keyspace))))[1] < PEAK_MAX
     assert peak_of(value_digest, keyspace[0].raw(b"d:1"))[1] < PEAK_MAX
+
+
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "FILTER @a!=1 SCHEMA $.outer AS a TAG",
+        "FILTER @a!=1 SCHEMA $.outer[0] AS a TAG",
+        *(f"SCHEMA $.outer[0] AS a {kind}" for kind in ("TEXT", "GEO", "GEOSHAPE")),
+    ],
+)
+def test_an_index_copies_no_more_of_a_value_than_it_could_accept(definition):
+    node = Node(stored("a" * 30 * MIB))
+    replies, peak = peak_of(node.apply, f"FT.CREATE i ON JSON {definition}", "JSON.SET d:1 $.small 1")
+    assert replies == ["OK", "OK"]
+    assert peak < 16 * MIB
+
+
+@pytest.mark.parametrize("wrap", [lambda text: text, lambda text: [text]], ids=["string", "array"])
+def test_a_filter_has_the_same_result_and_cost_as_if_it_read_the_whole_value(monkeypatch, wrap):
+    monkeypatch.setattr(document_filter, "INDEX_FILTER", replace(document_filter.INDEX_FILTER, units=100))
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 500)
+    schema = SimpleNamespace(on_json=True, fields=[SimpleNamespace(name=b"a", path=parse_index_path(b"$.a"))])
+    evaluate = document_filter.DocumentFilter(b"@a != ''", schema).evaluate
+    sources = [[{"a": wrap(letter * length)}] for letter in "aé" for length in range(1400, 3400, 7)]
+    results = [evaluate(b"k", source) for source in sources]
+    assert {is_true for is_true, _ in results} == {True, False}
+    monkeypatch.setattr(document_filter, "_within", lambda item, _: document_filter.from_json(item))
+    assert [evaluate(b"k", source) for source in sources] == results
 
 
 OTHER_TYPES = {
