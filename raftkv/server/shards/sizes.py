@@ -16,6 +16,7 @@ from raftkv.store.extensions import extension_slot_bytes
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.memory import KEY_BYTES
 from raftkv.store.sizes import is_container
+from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import value_type_of
 
 SLOT_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -28,6 +29,7 @@ KEY_SAMPLES: Final = 64
 ELEMENT_SAMPLES: Final = 8
 SLOT_SAMPLES: Final = 64
 KEYS_PER_STEP: Final = 2048
+_SHORT_PIECE_BYTES: Final = 16 * 1024
 
 
 def used_databases(keyspace: Keyspace) -> list[Database]:
@@ -50,11 +52,20 @@ def _measure(value: Any, elements: int) -> int:
     return resident_bytes(value) if type(value) is ColdValue else value_type_of(value).measure_memory(value, elements)
 
 
-def _moved_bytes(value: Any) -> int:
-    """Return a value's memory, or more if its packed form repeats strings, as a document does with its names."""
+async def _moved_bytes(replica: Replica, value: Any) -> int:
+    """Return a value's memory, or its packed size if that is more, as when a document repeats names or needs escapes."""
+    size = _measure(value, 0)
     if type(value) is ColdValue:
-        return max(resident_bytes(value), value.size)
-    return _measure(value, 0) + value_type_of(value).repeated_bytes(value)
+        return max(size, value.size)
+    packed = 0
+    try:
+        for piece in value.split() if value_type_of(value) is JSON else ():
+            packed += len(piece)
+            if len(piece) > _SHORT_PIECE_BYTES:
+                await replica.sleep(0)
+    except (LookupError, RuntimeError):  # a client has edited it meanwhile
+        packed = max(packed, value.unshared_bytes)
+    return max(size, packed)
 
 
 async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], int]:
@@ -69,7 +80,8 @@ async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], i
             if (value := bucket.get(key)) is None:  # it was deleted meanwhile
                 continue
             elements = len(value) if type(value) is not bytes and is_container(value) else 0
-            size = len(key) + PREFIX_BYTES * elements + (len(value) if type(value) is bytes else _moved_bytes(value))
+            size = len(value) if type(value) is bytes else await _moved_bytes(replica, value)
+            size += len(key) + PREFIX_BYTES * elements
             sizes[slot], largest = sizes[slot] + KEY_BYTES + size, max(largest, size)
             if (work := work + 1 + elements) >= KEYS_PER_STEP:
                 work = 0

@@ -299,9 +299,11 @@ class TestFailures:
         world.wait(mover.LARGE_RETRY_S)
         assert world[0].run(["STRLEN", "a"]) == [1_000_000]
 
-    @pytest.mark.parametrize(("documents", "name"), [(1, 50_000), (10, 5000)])
-    def test_the_names_that_documents_repeat_count_towards_the_ram_of_a_move(self, documents, name):
-        world, text = World(shards=2), json.dumps([{"n" * name: 1}] * 40)
+    @pytest.mark.parametrize(
+        ("documents", "name"), [(1, "n" * 50_000), (10, "n" * 5000), (1, "\1" * 5000)], ids=["long", "many", "escaped"]
+    )
+    def test_the_text_of_documents_counts_towards_the_ram_of_a_move(self, documents, name):
+        world, text = World(shards=2), json.dumps([{name: 1}] * 40)
         world[1].run(*(["JSON.SET", f"{{a}}{number}", "$", text] for number in range(documents)))
         world[0].memory = Memory(1, 1, spare=4 << 20)
         world.change(MoveSlots(SLOT, SLOT, 0))
