@@ -15,6 +15,7 @@ from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
 from raftkv.store.rdb.reader import UnsupportedError
+from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.base import PayloadError, Replay
 from raftkv.store.value_types.registry import value_type_of
 
@@ -37,6 +38,8 @@ _FREQ_MAX: Final = 255
 def dump(ctx: Context, argv: Argv) -> Reply:
     if (value := ctx.db.get(argv[1])) is None:
         return None
+    if ctx.db.has_expired_fields(argv[1]):  # it is copied without them
+        ctx.require_memory(total_bytes(b"", value))
     return writer.payload(ctx.db.without_expired_fields(value), ctx.require_memory)
 
 

@@ -175,6 +175,13 @@ def test_a_payload_that_does_not_fit_is_refused_before_it_is_written(kind):
     assert type(node.write("DUMP k", version=V10)) is bytes
 
 
+def test_a_hash_with_expired_fields_is_not_copied_without_room():
+    node = limited(["HSET", "k", *range(400_000)], "HPEXPIRE k 5000 FIELDS 1 0")
+    node.machine._expiry.before = lambda *_: 0  # as during a backlog
+    node.write("PING", after_ms=5000)
+    assert_refused_early(node, "DUMP k")
+
+
 def test_dump_does_not_measure_a_collection_first(monkeypatch):
     node = Node("RPUSH k a")
     monkeypatch.setattr(type(LIST), "element_bytes", None)
