@@ -511,6 +511,16 @@ def branched_machine() -> StateMachine:
     return machine
 
 
+def machine_with_reserved_copies() -> StateMachine:
+    """Return a state whose limits name a branch, and whose growth includes what that branch has copied."""
+    machine = StateMachine()
+    limits = ceiling_group(0, 1 << 20), jobs_group(JobLimits(False, (), 0, 0, 1 << 20, 9))
+    created = (plain_group(b"SADD set a b".split(), b"BRANCH.CREATE b DB 5".split()),)
+    for index, groups in enumerate((created, (*limits, plain_group(b"SADD set c".split())._replace(database=5))), 9):
+        machine.apply(index, header(STAMP_MS, V11) + b"".join(map(encode_group, groups)))
+    return machine
+
+
 def hooked_machine() -> StateMachine:
     """Return a state with a hook of a restricted user, a schema, and a failure."""
     machine = StateMachine()
@@ -1028,6 +1038,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"replies-{V11}", lambda path: path.write_bytes(kept)
     name = "snapshot-1-state-6-cluster-11-replies"
     yield name, lambda path: write_machine_snapshot(path, machine_with_kept_replies(kept))
+    name = "snapshot-1-state-6-cluster-11-branches"
+    yield name, lambda path: write_machine_snapshot(path, machine_with_reserved_copies())
     yield f"orders-{V10}-history", write_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())
