@@ -162,7 +162,7 @@ def _table_bytes(database: Database, slots: Iterable[int]) -> int:
 
 def _value_bytes(database: Database, key: bytes) -> int:
     value = database.stored(key)
-    return total_bytes(key, database.raw(key)) if is_container(value) else direct_bytes(key, value)
+    return total_bytes(key, database.raw_before_write(key)) if is_container(value) else direct_bytes(key, value)
 
 
 def _kept_keys(database: Database, command: Command, argv: Argv, keys: list[bytes]) -> dict[bytes, None]:
@@ -177,5 +177,5 @@ def _kept_keys(database: Database, command: Command, argv: Argv, keys: list[byte
         if (key := waiting.pop()) not in kept and (value := database.stored(key)) is not None:
             kept[key] = None
             if (value_type := value_type_of(value)).has_links:
-                waiting += value_type.linked_keys(database.raw(key))
+                waiting += value_type.linked_keys(database.raw_before_write(key))
     return kept

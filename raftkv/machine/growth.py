@@ -496,7 +496,7 @@ def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
     value = database.stored(key)
     if not is_container(value):
         return direct_bytes(key, value), None
-    container = database.raw(key)
+    container = database.raw_before_write(key)
     return direct_bytes(key, container), container
 
 

@@ -65,11 +65,15 @@ class ReadableDatabase(UndoableTables):
             return self.get(key)
         return self.raw(key) if self._alive(key) else None
 
+    def raw_before_write(self, key: bytes) -> Any:
+        """Like :meth:`raw`, but let a savepoint keep the stub of a cold value, so that the value can be spilled again."""
+        if (savepoint := self._keyspace.savepoint) is not None and type(self.stored(key)) is ColdValue:
+            self._save_key(savepoint, key)
+        return self.raw(key)
+
     def unshared(self, key: bytes) -> Any:
         """Like :meth:`raw`, but return the object that :meth:`get` would give to a write command."""
-        if (savepoint := self._keyspace.savepoint) is not None:
-            self._save_key(savepoint, key)  # before a stub is replaced
-        value = self.raw(key)
+        value = self.raw_before_write(key)
         return value if value is None or type(value) is bytes else self._editable(key, value)
 
     def unshare(self, key: bytes) -> None:

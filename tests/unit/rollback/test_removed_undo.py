@@ -20,6 +20,7 @@ from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.registry import BY_NUMBER
 from tests.repetition import in_soak
+from tests.unit.branches import test_copies
 from tests.unit.eventual import test_eventual_rollback as eventual
 from tests.unit.eventual.eventual_nodes import WallClock
 from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
@@ -108,6 +109,9 @@ CALL_SITES = {
     "branches/base.py self._not_in_base.remove": restarted_branch,
     "branches/base.py self.add": sequence("changes to a branch", "branch"),
     "branches/base.py self.remove": sequence("changes to a branch", "branch"),
+    "branches/copies.py self._paid.difference_update": lambda: test_copies.test_a_rollback_leaves_no_copy_uncharged(
+        "set"
+    ),
     "eventual/contents.py self.garbage.add": eventual_history(3),
     "eventual/store.py self.conflicts.record_local_pop": eventual_pop,
     "eventual/store.py self.tombstones.extend": eventual_history(0),
@@ -201,7 +205,7 @@ def test_each_call_site_is_needed(monkeypatch, name):
         monkeypatch.setattr(
             KeyspaceContext, "after_commit", lambda *args: args[1](*args[2:]) if is_removed() else after_commit(*args)
         )
-        with pytest.raises(AssertionError if name.startswith(("eventual/", "server/")) else CAUGHT):
+        with pytest.raises(AssertionError if name.startswith(("eventual/", "server/", "branches/copies")) else CAUGHT):
             CALL_SITES[name]()
 
 
