@@ -8,7 +8,19 @@ static inline int read_size(PyObject *given, Py_ssize_t *size)
     return *size != -1 || !PyErr_Occurred();
 }
 
-static PyObject *read_list(const char **at, const char *end, Py_ssize_t argc_max, Py_ssize_t arg_bytes_max)
+enum { SHARED_WORDS = 2 }; /* the name, and the key or script */
+
+/* Return a command's word at `index`. A pipeline tends to repeat its first words, and the object in the previous command
+ * needs no allocation and no second hash. `previous` may be NULL. */
+static inline PyObject *word_at(const Arg *word, PyObject *previous, Py_ssize_t index)
+{
+    PyObject *known = previous && index < Py_MIN(SHARED_WORDS, PyList_GET_SIZE(previous)) ? PyList_GET_ITEM(previous, index) : NULL;
+    if (known && PyBytes_GET_SIZE(known) == word->size && !memcmp(PyBytes_AS_STRING(known), word->at, (size_t)word->size))
+        return Py_NewRef(known);
+    return bytes_of(word);
+}
+
+static PyObject *read_list(const char **at, const char *end, Py_ssize_t argc_max, Py_ssize_t arg_bytes_max, PyObject *previous)
 {
     const char *p = *at;
     Py_ssize_t count = read_number(&p, end, '*', argc_max);
@@ -19,7 +31,7 @@ static PyObject *read_list(const char **at, const char *end, Py_ssize_t argc_max
     command = PyList_New(count);
     for (Py_ssize_t i = 0; command && i < count; i++) {
         Arg word;
-        PyObject *created = read_arg(&p, end, arg_bytes_max, &word) ? bytes_of(&word) : NULL;
+        PyObject *created = read_arg(&p, end, arg_bytes_max, &word) ? word_at(&word, previous, i) : NULL;
         if (!created)
             Py_CLEAR(command);
         else
@@ -35,7 +47,7 @@ PyObject *parse(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t n
     Py_buffer data;
     Py_ssize_t at, most, argc_max, arg_bytes_max;
     const char *p, *end;
-    PyObject *commands;
+    PyObject *commands, *command = NULL;
     if (!has_arguments(nargs, 5, 5) || !read_size(args[1], &at) || !read_size(args[2], &most) ||
         !read_size(args[3], &argc_max) || !read_size(args[4], &arg_bytes_max) ||
         PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
@@ -45,7 +57,7 @@ PyObject *parse(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t n
     end = (const char *)data.buf + data.len;
     commands = PyList_New(0);
     while (commands && p < end && PyList_GET_SIZE(commands) < most) {
-        PyObject *command = read_list(&p, end, argc_max, arg_bytes_max);
+        command = read_list(&p, end, argc_max, arg_bytes_max, command); /* `commands` keeps the last one alive */
         if (!command || PyList_Append(commands, command))
             most = 0;
         Py_XDECREF(command);
