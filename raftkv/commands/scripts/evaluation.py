@@ -13,6 +13,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 from raftkv.commands.scripts.runtime import (
+    SMALL_COUNTS,
     UNCHECKED_CODE_BYTES_MAX,
     Script,
     digest_of,
@@ -25,6 +26,7 @@ from raftkv.errors import CommandError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.jobs import table_bytes_max
+from raftkv.store.library import Library
 from raftkv.versions import LATEST
 
 _WRITES = "logged noscript stale skip_monitor no_mandatory_keys"
@@ -129,18 +131,26 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
 )
 @versioned
 def evalsha(ctx: Context, argv: Argv, read_only: bool = False) -> Reply:
-    name = argv[1]
-    count = 1 if (argv[2] == b"1" and len(argv) > 3) or len(name) != _SHA_LENGTH else number_of_keys(argv)
     library = ctx.keyspace.library
-    text = library.scripts.get(name)
-    if not text and len(name) == _SHA_LENGTH:
-        text = library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
-    if text is None:
-        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
-    runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
+    try:
+        count, text, runtime = SMALL_COUNTS[argv[2]], library.scripts[argv[1]], library.runtimes[ctx.version]
+    except KeyError:
+        count, text = 0, b""
+    if not text or count + 3 > len(argv):
+        count, text = _find_script(library, argv)
+        runtime = get_runtime(library, ctx.version)
     script = runtime.scripts.get(text) or runtime.scripts[text]  # indexing a subclass of dict is slower
     reads = read_only if script.flags is None else _is_read_only(script, read_only=read_only)
     return runtime.run(ctx, script.program, argv, count, script.flags, reads)
+
+
+def _find_script(library: Library, argv: Argv) -> tuple[int, bytes]:
+    """Return the number of keys and the text of any EVALSHA. Raises CommandError."""
+    if len(name := argv[1].lower()) == _SHA_LENGTH:
+        count = number_of_keys(argv)
+        if text := library.scripts.get(name) or LOCK_SCRIPTS.get(name):
+            return count, text
+    raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
 
 
 @_script_command(

@@ -41,8 +41,8 @@ PROGRAMS_MAX: Final = 1000
 COMPILER_FACTOR: Final = 16
 """The memory that compiling takes, for each byte of source code."""
 UNCHECKED_CODE_BYTES_MAX: Final = 64 * 1024
+SMALL_COUNTS: Final = {b"%d" % count: count for count in range(100)}
 _DECLARED_ARGS_MAX: Final = 32
-_SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
 _COMMON_REPLIES: Final = SMALL | {bytes, list}
 """Testing for these costs less than an ``isinstance`` that fails."""
 _LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
@@ -419,7 +419,7 @@ def _new_runtime(_library: Library, version: int) -> ScriptRuntime:
 
 def number_of_keys(argv: Argv) -> int:
     """Parse and validate the ``numkeys`` argument."""
-    count = _SMALL_COUNTS.get(argv[2])
+    count = SMALL_COUNTS.get(argv[2])
     if count is None:
         count = parse_int(argv[2])
     if count > len(argv) - 3:
