@@ -117,6 +117,10 @@ class PendingRequest:
         """Deliver the result of each row."""
         raise NotImplementedError
 
+    def coalesce_replies(self) -> Callable[[], None] | None:
+        """Keep this reply and the sender's next ones for one write, if that is worthwhile. Return what sends them."""
+        return None
+
     def complete_row(self, result: Any) -> None:
         """Complete a request of one row, now or, if its result is deferred, once there is room."""
         if type(result) is DeferredResult:
@@ -304,6 +308,7 @@ def complete_entry(
     """Deliver the ``results`` of applied groups to their requests, except to those that are ``answered`` already.
     ``owners`` comes from :func:`by_group`.
     """
+    flushes: list[Callable[[], None]] = []
     for at, requests in compress(enumerate(owners), owners):
         result, end = results[at], 0
         try:
@@ -324,8 +329,12 @@ def complete_entry(
                 elif type(result) is AbortedError or type(result) is MissingDatabaseError:
                     request.fail(result)
                 elif request.group is not None:
+                    if at + 1 < len(owners) and (flush := request.coalesce_replies()) is not None:
+                        flushes.append(flush)
                     request.complete_row(result)
                 else:  # a copy of the entry was applied, without its requests
                     request.complete_values(result[start:end])
         except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
             containment.handle("reply", failure)
+    for flush in flushes:
+        flush()

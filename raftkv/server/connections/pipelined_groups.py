@@ -7,7 +7,7 @@ replies to MULTI and the queued commands are sent together with the reply to EXE
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, cast
 
 from raftkv.fast.plain import ScannedGroup
@@ -44,6 +44,14 @@ class PipelinedGroup(PendingPipeline):
     @property
     def reply_count(self) -> int:
         return self.count + len(_TRANSACTION) if self._name is None else 1
+
+    def coalesce_replies(self) -> Callable[[], None] | None:
+        """A system call for each of a pipeline's transactions would cost more than running it."""
+        queue = self._queue
+        if len(queue) < 2 or queue.output.coalesced is not None:
+            return None
+        queue.output.coalesced, queue.is_coalescing = bytearray(), True
+        return queue.end_coalescing
 
     def complete(self, results: Sequence[Reply]) -> None:
         queue, value, proto = self._queue, results[0], self.client.proto

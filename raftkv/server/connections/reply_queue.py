@@ -27,7 +27,7 @@ NO_KIND: Final = -1
 class ReplyQueue(deque["PendingPipeline"]):
     """The requests that have started and whose replies are not sent yet. They are all reads or all writes."""
 
-    __slots__ = ("_on_empty", "held", "kind", "on_refusal", "output")
+    __slots__ = ("_on_empty", "held", "is_coalescing", "kind", "on_refusal", "output")
 
     def __init__(self, output: ReplyWriter, on_empty: Callable[[], None], on_refusal: Callable[[object], None]) -> None:
         """A request passes ``on_refusal`` the error of a command that was refused for its slot, before it completes."""
@@ -37,6 +37,8 @@ class ReplyQueue(deque["PendingPipeline"]):
         """Whether the requests are READ or WRITE."""
         self.held: Callable[[], None] | None = None
         """While the replies are held back, what to call instead of sending them."""
+        self.is_coalescing = False
+        """Whether the output is coalesced because of :meth:`PendingRequest.coalesce_replies`."""
 
     def completed(self, request: PendingPipeline, reply: bytes) -> None:
         """Store a request's encoded replies, and send all that are now next in order."""
@@ -61,7 +63,18 @@ class ReplyQueue(deque["PendingPipeline"]):
             if not request.mute and not output.is_closed:
                 output.node.metrics.bytes_out += len(reply)
                 output.send(reply)
+        if self.is_coalescing:
+            self.end_coalescing()  # before the connection starts its next commands
         self._on_empty()
+
+    def end_coalescing(self) -> None:
+        """Send the replies that were kept for one write, unless that has been done."""
+        if self.is_coalescing:
+            try:
+                self.output.flush()
+            except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
+                self.output.abandon("reply", error)
+            self.output.coalesced, self.is_coalescing = None, False
 
 
 class PendingPipeline(PendingRequest):

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.machine.results import EncodedReplies
-from raftkv.server.client_state import SMALL_BYTES, Client
+from raftkv.server.client_state import SMALL_BYTES, SOCKET_BYTES, Client
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.telemetry import Where, contain, containment
 
-MAX_COALESCED_BYTES: Final = 1 << 16
-"""Coalesced output is flushed as soon as it exceeds this size."""
+MAX_COALESCED_BYTES: Final = SOCKET_BYTES
+"""Replies are coalesced up to this size, so that they count as leaving at once. Messages are flushed once they exceed it."""
 WRITE_BYTES: Final = 700
 """What uvloop allocates for each write that has to wait."""
 
@@ -60,8 +60,8 @@ class ReplyWriter:
         self.is_over_limit = False
         """Whether the connection was closed because its replies were too large."""
         self.coalesced: bytearray | None = None
-        """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
-        after them.
+        """Output being coalesced: slow-path replies, those to the transactions of one log entry, or this loop
+        iteration's push messages and any output after them.
         """
 
     def write(self, data: bytes) -> None:
@@ -111,15 +111,13 @@ class ReplyWriter:
         buffer = self.coalesced
         if buffer is None:
             self._write_to_transport(data)
-        elif len(data) > MAX_COALESCED_BYTES:  # coalescing would copy it twice
+        elif len(buffer) + len(data) > MAX_COALESCED_BYTES:
             self.flush()
             if not self.transport.is_closing():
                 self._write_to_transport(data)
         else:
             buffer += data
             self.client.socket_state.drained = False  # no reply may overtake the buffered data
-            if len(buffer) > MAX_COALESCED_BYTES:
-                self.flush()
 
     def flush(self) -> None:
         """Send the coalesced output."""
@@ -202,6 +200,7 @@ class ReplyWriter:
                 self.node.account.record_errors(result.errors)
             if result.size <= min(len(result.replies), self.max_reply_bytes):
                 return result.replies
+            self.flush()  # the earlier replies may acknowledge writes
             self.disconnect_over_limit(result.size)
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self.abandon("reply", error)

@@ -12,6 +12,7 @@ from raftkv.errors import BusyError
 from raftkv.machine.batch import OPEN, Group, encode_group, header
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.access import session_signature
+from raftkv.server.client_state import SOCKET_BYTES, complete_entry
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.state import CLOSED
 from raftkv.versions import LATEST
@@ -138,3 +139,33 @@ def test_a_reply_above_the_limit_disconnects_the_client(tmp_path):
     server = Server(tmp_path, client_output_buffer_limit=1 << 20)
     assert server.send(resp("MULTI", f"SETRANGE k {1 << 20} x", "GET k", "EXEC")) == b""
     assert (server.scanned, server.peer.state) == (1, CLOSED)
+
+
+def complete_in_one_entry(node, peer, *results):
+    """Complete the oldest requests together, and return each write to the socket."""
+    writes = []
+    peer.transport.write = writes.append
+    complete_entry([[node.requests.pop(0)] for _ in results], [*results])
+    return writes
+
+
+@pytest.mark.parametrize("sent", [2, 3])
+def test_the_transactions_of_one_entry_reply_in_one_write(node, peer, sent):
+    peer.send(*["MULTI", "INCR k", "EXEC"] * sent)
+    assert complete_in_one_entry(node, peer, [1], [2]) == [
+        b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n+OK\r\n+QUEUED\r\n*1\r\n:2\r\n"
+    ]
+    assert peer.connection.output.coalesced is None
+
+
+def test_coalesced_replies_are_no_larger_than_a_socket_takes(node, peer):
+    peer.send(*["MULTI", "GETDEL k", "EXEC"] * 3)
+    writes = complete_in_one_entry(node, peer, *[[b"x" * (SOCKET_BYTES * 2 // 3)]] * 3)
+    assert [len(data) <= SOCKET_BYTES for data in writes] == [True] * 3
+
+
+def test_a_reply_above_the_limit_does_not_lose_the_earlier_ones(tmp_path):
+    server = Server(tmp_path, client_output_buffer_limit=1 << 20)
+    server.peer.send("MULTI", "INCR a", "EXEC", "MULTI", "GETDEL k", "EXEC")
+    writes = complete_in_one_entry(server.node, server.peer, [1], [b"x" * (2 << 20)])
+    assert (writes, server.peer.state) == ([b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n"], CLOSED)
