@@ -391,7 +391,8 @@ class Runner:
             parsed = None
         rows, sizes, proto, room = request.rows, request.sizes, request.proto, request.max_reply_bytes
         results: RowResults = []
-        misses, next_attempt, together = 0, 0, 1
+        misses, together = 0, 1
+        next_attempt = len(rows) if is_shared and request.counts and _SCRIPTS.issuperset(request.counts) else 0
         while (row := len(results)) < len(rows):
             if is_shared and row >= next_attempt and (not writes or (self._accepts_writes and self.stepper is None)):
                 is_limited = (writes or self.defers_reads) and context.keyspace.job_limits is not None
@@ -408,8 +409,6 @@ class Runner:
                     together = 1
                     if type(replies[-1]) is tuple:
                         misses += self._finish_row(context, request, results)
-                elif request.counts and _SCRIPTS.issuperset(request.counts):
-                    together = len(rows)
                 if len(results) < end:
                     next_attempt, together = len(results) + together, together * _GROWTH
                 continue
@@ -540,7 +539,8 @@ class Runner:
                     continue
                 if (encoded := encode_short(reply, proto, room - size)) is not None:
                     size += len(encoded)
-                    misses += reply is None
+                    if reply is None:
+                        misses += 1
                 else:
                     encoded, length, missed, failed = self._encode(argv, reply, proto, room - size, writes=writes)
                     size += length

@@ -329,7 +329,8 @@ class Engine:
             self._buffered.clear()
             raise
         finally:
-            self._recorded.clear()
+            if self._recorded:
+                self._recorded.clear()
 
     def charge(self, steps: int) -> None:
         """Add to the cost of the command that the script is running."""
