@@ -1,6 +1,6 @@
 """The part of the optional C extension for scripts of cluster version 6 and later: ``redis.call`` of the most common
 commands, the arguments and flat replies of the others, ``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``,
-``cmsgpack.unpack``, ``tonumber``, ``tostring``, the start of a script, and the allocator of the shared Lua state.
+``cmsgpack.unpack``, some of Lua's own functions, the start of a script, and the allocator of the shared Lua state.
 
 Replicas with and without the extension stay identical, including the point at which a script is stopped:
 
@@ -77,7 +77,9 @@ def _lua_function(lua: Any, name: bytes) -> Any:
 
 
 def replace_builtins(lua: Any) -> None:
-    """Replace ``tonumber`` and ``tostring`` by faster equivalents in a Lua state that has no library yet."""
+    """Replace ``tonumber``, ``tostring``, ``type``, ``collectgarbage`` and ``debug.sethook`` by faster equivalents in
+    a Lua state that has no library yet.
+    """
     if (function := _lua_function(lua, b"raftkv_replace_builtins")) is not None:
         function()
 

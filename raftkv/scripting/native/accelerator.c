@@ -111,8 +111,8 @@ static int call_msgpack_pack(lua_State *L) { return run_codec(L, msgpack_pack); 
 
 static int call_msgpack_unpack(lua_State *L) { return run_codec(L, msgpack_unpack); }
 
-/* ---------------------------------------------------------------- tonumber and tostring */
-/* Each has Lua's own function as its upvalue, and runs that in the same frame for all but the usual argument. */
+/* ---------------------------------------------------------------- Lua's own functions */
+/* Each has Lua's own function as its first upvalue, and runs that in the same frame for all but the usual argument. */
 
 static int quick_tonumber(lua_State *L)
 {
@@ -137,18 +137,60 @@ static int quick_tostring(lua_State *L)
     return 1;
 }
 
-static void replace_global(lua_State *L, const char *name, lua_CFunction function)
+/* Further upvalues: the names of the types up to LUA_TFUNCTION, which Lua would hash at each call. */
+static int quick_type(lua_State *L)
 {
-    lua.getfield(L, LUA_GLOBALSINDEX, name);
-    lua.pushcclosure(L, function, 1);
-    lua.setfield(L, LUA_GLOBALSINDEX, name);
+    int type = lua.type(L, 1);
+    if (type < LUA_TNIL || type > LUA_TFUNCTION)
+        return lua.tocfunction(L, LUA_UPVALUE(1))(L);
+    lua.pushvalue(L, LUA_UPVALUE(2 + type));
+    return 1;
+}
+
+/* Second upvalue: "count". */
+static int quick_collectgarbage(lua_State *L)
+{
+    if (lua.gettop(L) != 1 || !lua.rawequal(L, 1, LUA_UPVALUE(2)))
+        return lua.tocfunction(L, LUA_UPVALUE(1))(L);
+    lua.pushnumber(L, lua.gc(L, LUA_GCCOUNT, 0) + lua.gc(L, LUA_GCCOUNTB, 0) / 1024.0);
+    return 1;
+}
+
+/* The main thread's last hook may stay in Lua's table of hooks, because the next one replaces it. */
+static int quick_sethook(lua_State *L)
+{
+    if (!lua.gettop(L)) {
+        if (lua.pushthread(L)) {
+            lua.sethook(L, NULL, 0, 0);
+            return 0;
+        }
+        lua_pop(L, 1);
+    }
+    return lua.tocfunction(L, LUA_UPVALUE(1))(L);
+}
+
+/* Replace a function of the table at index `table`. `strings` ends with NULL, and gives the further upvalues. */
+static void replace(lua_State *L, int table, const char *name, lua_CFunction function, const char *const *strings)
+{
+    int count = 1;
+    lua.getfield(L, table, name);
+    for (; strings && *strings; strings++, count++)
+        lua.pushlstring(L, *strings, strlen(*strings));
+    lua.pushcclosure(L, function, count);
+    lua.setfield(L, table, name);
 }
 
 /* Called from Lua before the library is loaded, which then knows only the replacements. */
 Py_EXPORTED_SYMBOL int raftkv_replace_builtins(lua_State *L)
 {
-    replace_global(L, "tonumber", quick_tonumber);
-    replace_global(L, "tostring", quick_tostring);
+    static const char *const TYPES[] = {"nil", "boolean", "userdata", "number", "string", "table", "function", NULL};
+    static const char *const COUNT[] = {"count", NULL};
+    replace(L, LUA_GLOBALSINDEX, "tonumber", quick_tonumber, NULL);
+    replace(L, LUA_GLOBALSINDEX, "tostring", quick_tostring, NULL);
+    replace(L, LUA_GLOBALSINDEX, "type", quick_type, TYPES);
+    replace(L, LUA_GLOBALSINDEX, "collectgarbage", quick_collectgarbage, COUNT);
+    lua.getfield(L, LUA_GLOBALSINDEX, "debug");
+    replace(L, lua.gettop(L), "sethook", quick_sethook, NULL);
     return 0;
 }
 

@@ -8,10 +8,12 @@
 
 typedef struct lua_State lua_State;
 typedef int (*lua_CFunction)(lua_State *);
+typedef void (*lua_Hook)(lua_State *, void *);
 typedef void *(*lua_Alloc)(void *, void *, size_t, size_t);
 
 enum { LUA_TNIL, LUA_TBOOLEAN, LUA_TLIGHTUSERDATA, LUA_TNUMBER, LUA_TSTRING, LUA_TTABLE, LUA_TFUNCTION, LUA_TUSERDATA };
-enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, LUA_GCCOUNT = 3, LUA_ERRMEM = 4 };
+enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, LUA_ERRMEM = 4 };
+enum { LUA_GCCOUNT = 3, LUA_GCCOUNTB };
 
 #define LUA_UPVALUE(number) (LUA_GLOBALSINDEX - (number))
 
@@ -34,6 +36,7 @@ enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, 
     F(void, pushlstring, (lua_State *, const char *, size_t))        \
     F(void, pushnil, (lua_State *))                                  \
     F(void, pushnumber, (lua_State *, double))                       \
+    F(int, pushthread, (lua_State *))                                \
     F(void, pushvalue, (lua_State *, int))                           \
     F(int, rawequal, (lua_State *, int, int))                        \
     F(void, rawget, (lua_State *, int))                              \
@@ -42,6 +45,7 @@ enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, 
     F(void, rawseti, (lua_State *, int, int))                        \
     F(void, setallocf, (lua_State *, lua_Alloc, void *))             \
     F(void, setfield, (lua_State *, int, const char *))              \
+    F(int, sethook, (lua_State *, lua_Hook, int, int))               \
     F(void, settop, (lua_State *, int))                              \
     F(int, toboolean, (lua_State *, int))                            \
     F(lua_CFunction, tocfunction, (lua_State *, int))                \

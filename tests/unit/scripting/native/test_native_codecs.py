@@ -158,6 +158,9 @@ def test_numbers_and_their_texts(seeds: range) -> None:
 @pytest.mark.parametrize(
     "script",
     [
+        "return {type(nil), type(true), type(cjson.null), type(1, 2), type(''), type({}), type(type), pcall(type)}",
+        "return {type(coroutine.create(function() end)), collectgarbage('count'), collectgarbage()}",
+        "return type()",
         "cjson.encode_number_precision(3) return cjson.encode(1.2345)",
         "cjson.decode_max_depth(1) return cjson.decode('[[1]]')",
         "local own = cjson.new() own.encode_max_depth(1) return {cjson.encode({{}}), pcall(own.encode, {{}})}",
