@@ -374,20 +374,22 @@ def lset(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N elements dropped",
 )
 def ltrim(ctx: Context, argv: Argv) -> Reply:
-    start, stop = parse_int(argv[2]), parse_int(argv[3])
-    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
+    start, stop, db = parse_int(argv[2]), parse_int(argv[3]), ctx.db
+    items: ListValue | None = db.typed(argv[1], ListValue)
     if items is None:
         return OK
-    start, end = _bounds(start, stop, len(items))
+    start, end = _bounds(start, stop, length := len(items))
     if end == 0:
-        ctx.db.delete(argv[1])
+        db.delete(argv[1])
         return OK
-    ctx.hold_memory((len(items) - end + start) * ELEMENT_BYTES)
-    for _ in range(len(items) - end):
+    ctx.hold_memory((length - end + start) * ELEMENT_BYTES)
+    while length > end:
         items.pop()
-    for _ in range(start):
+        length -= 1
+    while start:
         items.popleft()
-    ctx.db.touch(argv[1])
+        start -= 1
+    db.touch(argv[1])
     return OK
 
 

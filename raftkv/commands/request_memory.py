@@ -86,6 +86,11 @@ class RequestMemory:
     def renew(self, free: int, has_branches: bool) -> None:
         """Begin another request. :attr:`written` must be empty. See :func:`may_copy` for ``has_branches``."""
         spare = self.spare
+        if free >= 0 and not (has_branches or self.tiers):  # this case only saves time
+            self.may_grow = True
+            self.limit = limit = spare + free
+            self.held = self.room = limit // _PREPAID_SHARE
+            return
         if has_branches:
             spare = beside_copies(spare)
         self.may_grow = free >= 0 or -free <= spare // 2

@@ -95,6 +95,7 @@ class GrowthLimit:
         "_short_writes",
         "_taking_space",
         "_tracked",
+        "_version",
         "amplifying",
         "ceiling",
         "charges",
@@ -136,7 +137,7 @@ class GrowthLimit:
         """That of the last script, for the next one to reuse. Creating one would add a tenth to a short script."""
         self._last_limits: JobLimits | None = None
         """The limits from which it was made."""
-        self._index = 0
+        self._index = self._version = 0
         self.charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
 
@@ -240,7 +241,8 @@ class GrowthLimit:
         if self._index != context.index:  # snapshots hold no charges, so they must not outlive their entry
             self._index = context.index
             self.charges.clear()
-            self._last_budget = None  # this entry may have another cluster version
+            if self._version != context.version:
+                self._version, self._last_budget = context.version, None
         return self.charges
 
     # ------------------------------------------------------------ counting
@@ -330,9 +332,8 @@ class GrowthLimit:
                 if meter is None and not self.in_transaction:
                     self.indexed_bytes = 0
             elif not context.is_undo:
-                budget.renew(
-                    self.ceiling - self.grown, bool(context.keyspace.sharing_databases) and may_copy(context.keyspace)
-                )
+                has_branches = may_copy(context.keyspace) if context.keyspace.sharing_databases else False
+                budget.renew(self.ceiling - self.grown, has_branches)
                 context.memory = budget
         try:
             return script(context, argv)
