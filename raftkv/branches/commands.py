@@ -10,6 +10,7 @@ replica without loading the cold ones.
 from __future__ import annotations
 
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 from raftkv.branches.base import branch_bytes
@@ -163,7 +164,7 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
     syntax="name [IFUNCHANGED]",
     complexity="O(N) for N keys that the branch does not share",
     summary="Discard a branch with its changes and rules, and leave its database empty. Returns 1 if the branch existed. "
-    "With IFUNCHANGED, fail if it has written keys that are not merged.",
+    "With IFUNCHANGED, fail if it has changes that are not merged.",
     key_prefixes=lambda _argv: [KeyPrefix(b"", "delete")],
     events=no_events,
     routing=UNSHARDED,
@@ -176,10 +177,18 @@ def drop(ctx: Context, argv: Argv) -> Reply:
     table = _find_table(ctx)
     if table is None or argv[1] not in table.by_name:
         return 0
-    header, base = table.by_name[argv[1]]
-    if options and base.count:
+    header = table.by_name[argv[1]].header
+    if options and _has_changes(ctx, table.by_name[argv[1]]):
         raise CommandError(f"{header} has unmerged writes and was not dropped; BRANCH.DIFF shows them", code="CONFLICT")
     if ctx.in_transaction and header.index == ctx.index:  # an older branch took its memory before
         ctx.hold_memory(branch_bytes(ctx.keyspace[header.database]))
     table.drop(header)
     return 1
+
+
+@versioned
+def _has_changes(ctx: Context, branch: Branch) -> bool:
+    """Return whether a merge would do anything, or whether that is too much work to tell."""
+    sides = Comparison(ctx.keyspace, branch.header)
+    rows = (row for _, rows in branch.base.by_slot() for row in rows)
+    return branch.base.count > _DIFF_WORK_MAX or any(starmap(sides.change, rows))

@@ -117,25 +117,26 @@ class CopyMeter:
 
     # ------------------------------------------------------------ expiry
     def expirable(self, growth: GrowthMeter, database: Database, keys: list[bytes], *, fields: bool) -> list[bytes]:
-        """Return the leading ``keys`` for whose removal there is room, or for that of their expired ``fields``.
+        """Return the ``keys`` for whose removal there is room, or for that of their expired ``fields``.
 
-        Expiry makes no rows, so every entry would be charged for the same copies. It only needs room for them instead, in
-        all branches at once.
+        Expiry makes no rows, so every entry would be charged for the same copies. It only needs room for them instead. While
+        that matters, the leader has one entry in flight.
         """
         number = self._keyspace.databases.index(database)
         if number not in self._charged or growth.ceiling is None:
             return keys
-        for count, key in enumerate(keys):
+        found = []
+        for key in keys:
             shared, slots = self._shared(number, (key,))
             size = _table_bytes(database, slots) + (
                 _FIELD_BYTES_MAX * len(database.stored(key)) if fields and shared else 0
             )
-            if size and (self._expiry_bytes + size) * len(self._charged) > self._room(growth):
-                return keys[:count]
-            self._expiry_bytes += size
-            self._paid.update([(number, slot) for slot in slots])
-            database.unshare_table(key)  # the fast path would not count that copy
-        return keys
+            if not size or size <= self._room(growth):
+                found.append(key)
+                self._expiry_bytes += size
+                self._paid.update([(number, slot) for slot in slots])
+                database.unshare_table(key)  # the fast path would not count that copy
+        return found
 
     # ------------------------------------------------------------ sizes
     def _shared(self, number: int, keys: Iterable[bytes]) -> tuple[list[bytes], set[int]]:
@@ -153,7 +154,7 @@ class CopyMeter:
 
     def _room(self, growth: GrowthMeter) -> int:
         spare = 0 if (limits := self._keyspace.job_limits) is None else limits.request_bytes_max
-        return (growth.ceiling or 0) - growth.grown - self._table_bytes + beside_copies(spare)
+        return (growth.ceiling or 0) - growth.grown - self._table_bytes - self._expiry_bytes + beside_copies(spare)
 
 
 def _table_bytes(database: Database, slots: Iterable[int]) -> int:
@@ -170,7 +171,7 @@ def _kept_keys(database: Database, command: Command, argv: Argv, keys: list[byte
     waiting = [
         key
         for key, flags in zip(keys, key_flags_for_call(command, argv, len(keys)), strict=True)
-        if "RW" in flags or ("RO" in flags and is_container(database.stored(key)))
+        if command.edits_containers and ("RW" in flags or ("RO" in flags and is_container(database.stored(key))))
     ]
     kept: dict[bytes, None] = {}
     while waiting:

@@ -8,7 +8,7 @@ In a snapshot, the first record lists the branches. Each further record holds so
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -136,6 +136,11 @@ class Branches(Extension):
     # ------------------------------------------------------------ snapshots and digests
     def copies(self) -> list[tuple[int, int]]:
         return [(header.database, header.parent) for header in self.headers()]
+
+    def written_keys(self, database: int, /) -> Callable[[int], Collection[bytes]] | None:
+        if self.keyspace.copy_meter is None:
+            return None
+        return next((base.rows_in for header, base in self.by_name.values() if header.database == database), None)
 
     def records(self) -> Iterator[bytes]:
         yield encode_msgpack(self.headers())

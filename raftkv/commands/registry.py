@@ -467,6 +467,12 @@ class Command:
         stop = last if last >= 0 else len(argv) + last
         return argv[first : stop + 1 : step]
 
+    @property
+    def edits_containers(self) -> bool:
+        """Whether a call may change a container in place. ``SORT``, ``COPY`` and the ``STORE`` commands only replace one."""
+        stores = self.growth is Growth.AMPLIFYING and self.group in {"generic", "set", "sorted-set", "geo"}
+        return not stores and "readonly" not in self.flags
+
     def values_read(self, argv: Argv) -> list[bytes]:
         """Return the keys in ``argv`` whose values the call may read. Those that are cold are worth prefetching."""
         return [] if self.ignores_values(argv) else self.keys_of(argv)

@@ -332,9 +332,11 @@ class Runner:
                 )
             if (limits := keyspace.job_limits) is not None and limits.command_bytes_max and len(argv) > 3:
                 admit_values(context, argv)
-            if may_unshare and keyspace.copy_meter is not None and not keyspace.reads_only:
-                reply: Reply = keyspace.copy_meter.run(context, argv, self._run_any)
-                return reply
+            if may_unshare and keyspace.sharing_databases and not keyspace.reads_only:
+                keyspace.reads_only = not lookup(argv).edits_containers
+                if keyspace.copy_meter is not None:
+                    reply: Reply = keyspace.copy_meter.run(context, argv, self._run_any)
+                    return reply
             if found is None:
                 return self._run_any(context, argv)
             function, arity = found

@@ -2,14 +2,15 @@
 
 Snapshots hold a branch in this form, so that it shares its source's data again after loading. A delta has two parts:
 the copy's *own* keys, whose values the source lacks, and a :class:`Layout` for each slot that differs. The layout
-restores the order of the keys, which replies reveal.
+restores the order of the keys, which replies reveal. From cluster version 11, it may also take keys from *relatives*: earlier
+databases that still share what the source has replaced.
 
 Replicas may describe the same copy differently, since a value on disk is never read just to compare it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice, starmap, zip_longest
 from operator import eq
 from typing import Annotated, Any, Final
@@ -18,6 +19,7 @@ import msgspec
 
 from raftkv.fast import KeyTable
 from raftkv.store.cold import is_cold
+from raftkv.store.database.undoing import LONG_STRING_BYTES
 from raftkv.store.keyspace import Database
 from raftkv.store.parts import corrupt_snapshot
 from raftkv.store.slots import SLOTS
@@ -31,42 +33,73 @@ _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 _Deadline = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
-class Layout(msgspec.Struct, array_like=True):
+class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
     """How to assemble one slot of a copy."""
 
     slot: Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)]
     runs: list[tuple[Annotated[int, msgspec.Meta(ge=OWN, lt=1 << 32)], _Count]]
     """The keys in order, as (start, count): a range of positions in the source's slot, or of the own keys."""
     deadlines: list[tuple[_Count, _Deadline | None]]
-    """The position and deadline of each key whose deadline is not that of the same key in the source."""
+    """The position and deadline of each key whose deadline is not that of the same key where it is taken from, or in
+    the source for an own key.
+    """
+    relatives: list[tuple[_Count, _Count]] = []
+    """The number of each run that is a range in a relative's slot instead, with the number of that database."""
 
 
-def differences(copy: Database, source: Database) -> Iterator[tuple[Layout, dict[bytes, Any]]]:
-    """Yield the layout and the own keys of each slot in which ``copy`` differs from ``source``."""
+def differences(
+    copy: Database, source: Database, relatives: Mapping[int, Database], written: Callable[[int], Collection[bytes]]
+) -> Iterator[tuple[Layout, dict[bytes, Any]]]:
+    """Yield the layout and the own keys of each slot in which ``copy`` differs from ``source``.
+
+    The keys that are ``written`` in a slot are not shared again, because their copies have been paid for
+    (:mod:`raftkv.branches.copies`).
+    """
     for slot in sorted(copy.differing_slots(source)):
-        bucket, theirs = copy.bucket(slot), source.bucket(slot)
-        runs, own = _runs(bucket, theirs)
-        deadlines = _changed_deadlines(bucket, theirs)
-        if deadlines or runs != ([(0, len(theirs))] if theirs else []):
-            yield Layout(slot, runs, deadlines), own
+        bucket, theirs, rows = copy.bucket(slot), source.bucket(slot), written(slot)
+        lenders: dict[bytes, int | None] = {}
+        own: dict[bytes, Any] = {}
+        for key, value in bucket.items():
+            may_share = key not in rows or (type(value) is bytes and len(value) <= LONG_STRING_BYTES)
+            if bucket.shares(theirs, key) or (may_share and _is_equal(value, theirs.get(key))):
+                lenders[key] = None
+            else:
+                own[key] = value
+        tables: dict[int | None, KeyTable] = {None: theirs}
+        for number, relative in relatives.items():
+            if (table := relative.bucket(slot)) is bucket:
+                lenders, own, tables[number] = dict.fromkeys(bucket, number), {}, table
+                break
+        for number, relative in relatives.items() if own else ():
+            if (table := relative.bucket(slot)) is not theirs:
+                for key in [key for key in own if bucket.shares(table, key)]:
+                    lenders[key], tables[number] = number, table
+                    del own[key]
+        layout = _layout(slot, bucket, tables, lenders)
+        if rows or layout != Layout(slot, [(0, len(theirs))] if theirs else [], []):
+            yield layout, own
 
 
-def _runs(bucket: KeyTable, theirs: KeyTable) -> tuple[list[tuple[int, int]], dict[bytes, Any]]:
-    positions = dict(zip(theirs, range(len(theirs)), strict=True))
-    runs: list[tuple[int, int]] = []
-    own: dict[bytes, Any] = {}
-    following = None
-    for key, value in bucket.items():
-        if bucket.shares(theirs, key) or _is_equal(value, theirs.get(key)):
-            start = positions[key]
-        else:
-            start, own[key] = OWN, value
-        if start == following:
+def _layout(
+    slot: int, bucket: KeyTable, tables: Mapping[int | None, KeyTable], lenders: Mapping[bytes, int | None]
+) -> Layout:
+    """``lenders`` gives the table of each key that is not an own key: that of a relative, or None for the source."""
+    positions = {number: dict(zip(table, range(len(table)), strict=True)) for number, table in tables.items()}
+    layout, following = Layout(slot, [], []), None
+    runs, has_deadlines = layout.runs, bucket.expiring or any(table.expiring for table in tables.values())
+    for position, key in enumerate(bucket):
+        number = lenders.get(key)
+        start = positions[number][key] if key in lenders else OWN
+        if (number, start) == following:
             runs[-1] = runs[-1][0], runs[-1][1] + 1
         else:
+            if number is not None:
+                layout.relatives.append((len(runs), number))
             runs.append((start, 1))
-        following = OWN if start == OWN else start + 1
-    return runs, own
+        following = number, OWN if start == OWN else start + 1
+        if has_deadlines and (at_ms := bucket.deadline(key)) != tables[number].deadline(key):
+            layout.deadlines.append((position, at_ms))
+    return layout
 
 
 def _is_equal(value: Any, other: Any) -> bool:
@@ -79,25 +112,30 @@ def _is_equal(value: Any, other: Any) -> bool:
     return value_type.pack(value) == value_type.pack(other)
 
 
-def _changed_deadlines(bucket: KeyTable, theirs: KeyTable) -> list[tuple[int, int | None]]:
-    keys = enumerate(bucket) if bucket.expiring or theirs.expiring else ()
-    return [(position, at_ms) for position, key in keys if (at_ms := bucket.deadline(key)) != theirs.deadline(key)]
-
-
-def assemble(copy: Database, source: Database, own: Database, layout: Layout) -> None:
+def assemble(copy: Database, source: Database, own: Database, layout: Layout, databases: Sequence[Database]) -> None:
     """Give a slot of ``copy``, which shares the data of ``source``, the content that ``layout`` describes. ``own`` holds
-    the copy's own keys. Raises InvariantError or IndexError if the three do not fit together.
+    the copy's own keys. Raises InvariantError or IndexError if they do not fit together.
     """
     theirs, mine, bucket = source.bucket(layout.slot), own.bucket(layout.slot), KeyTable()
-    their_keys, own_items = list(theirs), mine.items()
-    for start, count in layout.runs:
+    relatives = {run: databases[number] for run, number in layout.relatives}
+    if any(relative is copy or relative not in copy.family for relative in relatives.values()):
+        raise corrupt_snapshot("a branch takes keys from an unrelated database")
+    names = {lender: list(lender.bucket(layout.slot)) for lender in {source, *relatives.values()}}
+    own_items, labelled = mine.items(), [(own, [*mine])]
+    for run, (start, count) in enumerate(layout.runs):
         if start == OWN:
             for key, value in islice(own_items, count):
                 bucket.put(key, value)
                 bucket.set_deadline(key, theirs.deadline(key))
-        else:
-            for key in their_keys[start : start + count]:
-                bucket.put_shared(theirs, key)
+            continue
+        lender = relatives.get(run, source)
+        table, taken = lender.bucket(layout.slot), names[lender][start : start + count]
+        for key in taken:
+            bucket.put_shared(table, key)
+        if lender is not source:
+            labelled.append((lender, taken))
+            if len(layout.runs) == 1 and count == len(table) and not layout.deadlines:
+                bucket = table
     if len(bucket) != sum(count for _, count in layout.runs) or next(own_items, None) is not None:
         raise corrupt_snapshot("the keys of a branch do not match its layout")
     keys = list(bucket)
@@ -105,6 +143,7 @@ def assemble(copy: Database, source: Database, own: Database, layout: Layout) ->
         if bucket.set_deadline(keys[position], at_ms) is None and at_ms is None:
             raise corrupt_snapshot("a branch removes a deadline that its source lacks")
     copy.restore_slot(layout.slot, bucket)
-    for key, value in mine.items():
-        if is_cold(value) and known_type_of(value) is TIME_SERIES:
-            copy.index_labels(key, () if own.labels is None else own.labels.of(key))
+    for lender, taken in labelled:
+        for key in taken:
+            if is_cold(value := bucket.get(key)) and known_type_of(value) is TIME_SERIES:
+                copy.index_labels(key, () if lender.labels is None else lender.labels.of(key))

@@ -6,6 +6,7 @@ the event loop.
 
 from __future__ import annotations
 
+import math
 import struct
 from array import array
 from bisect import bisect_right
@@ -37,7 +38,7 @@ from raftkv.store.dump_format import (
     TYPES_VERSION,
     VALUES,
 )
-from raftkv.store.extensions import copied_databases, extensions_of
+from raftkv.store.extensions import copied_databases, extensions_of, written_keys
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.parts import little_endian, pack_parts
 from raftkv.store.pieces import LARGE_BYTES
@@ -114,9 +115,13 @@ def _bodies(keyspace: Keyspace, large_bytes: float) -> Iterator[bytes]:
     for index, database in enumerate(keyspace.databases):
         if index not in copies:
             yield from _database_bodies(index, database, large_bytes)
+    earlier = [index for index in range(len(keyspace.databases)) if index not in copies]
     for index, source in copies.items():
         yield COPY.pack(b"C", index, source)
-        yield from _delta_bodies(index, keyspace.databases[index], keyspace.databases[source], large_bytes)
+        # Only the cluster version that knows pieces knows relatives. The newest is likely to share the most.
+        relatives = [number for number in reversed(earlier) if number != source and large_bytes < math.inf]
+        yield from _delta_bodies(keyspace, index, source, relatives, large_bytes)
+        earlier.append(index)
     for extension in extensions_of(keyspace):
         for record in extension.records():
             yield b"P%c%b%b" % (len(extension.name), extension.name, record)
@@ -135,11 +140,15 @@ def _database_bodies(index: int, database: Database, large_bytes: float) -> Iter
         yield from _expiry_bodies(index, database)
 
 
-def _delta_bodies(index: int, copy: Database, source: Database, large_bytes: float) -> Iterator[bytes]:
-    layouts: list[Layout] = []
+def _delta_bodies(
+    keyspace: Keyspace, index: int, source: int, earlier: list[int], large_bytes: float
+) -> Iterator[bytes]:
+    databases, layouts = keyspace.databases, list[Layout]()
+    copy = databases[index]
+    relatives = {number: databases[number] for number in earlier if databases[number] in copy.family}
 
     def own_keys() -> Iterator[tuple[int, dict[bytes, Any]]]:
-        for layout, own in differences(copy, source):
+        for layout, own in differences(copy, databases[source], relatives, written_keys(keyspace, index)):
             layouts.append(layout)
             yield layout.slot, own
 

@@ -11,7 +11,7 @@ To add one, subclass :class:`Extension`, decorate the class with :func:`register
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import ClassVar, Final, Self, TypeVar
 
 from xxhash import xxh3_64
@@ -74,6 +74,10 @@ class Extension(ABC):
         and digests then handle what the two have in common only once.
         """
         return []
+
+    def written_keys(self, _database: int, /) -> Callable[[int], Collection[bytes]] | None:
+        """If a copy is charged for its writes, return a function that gives the keys that it has written in a slot."""
+        return None
 
     def digest(self) -> int:
         """Return a 64-bit digest of the state that relies on no cache. It is computed in a forked child."""
@@ -205,6 +209,11 @@ def extensions_of(keyspace: Keyspace) -> list[Extension]:
 def copied_databases(keyspace: Keyspace) -> dict[int, int]:
     """Return the source of each database that is a copy (:meth:`Extension.copies`), sources first."""
     return {copy: source for extension in extensions_of(keyspace) for copy, source in extension.copies()}
+
+
+def written_keys(keyspace: Keyspace, copy: int) -> Callable[[int], Collection[bytes]]:
+    """Return the :meth:`Extension.written_keys` of a copy."""
+    return next(filter(None, (item.written_keys(copy) for item in extensions_of(keyspace))), lambda _slot: ())
 
 
 def shared_definitions(keyspace: Keyspace) -> dict[bytes, bytes]:

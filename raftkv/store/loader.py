@@ -445,7 +445,7 @@ class _FrameLoader:
         ((index, own),) = self._targets.items()
         databases = self.keyspace.databases
         for layout in _decode_layouts(body[1:]):
-            assemble(databases[index], databases[self._copies[index]], own, layout)
+            assemble(databases[index], databases[self._copies[index]], own, layout, databases)
 
     def _record(self, body: bytes) -> None:
         self._end_keys()

@@ -521,6 +521,18 @@ def machine_with_reserved_copies() -> StateMachine:
     return machine
 
 
+def machine_with_relatives() -> StateMachine:
+    """Return a state whose second branch shares with the first what their parent has replaced."""
+    machine = StateMachine()
+    lines = b"SADD {t}set a; SET {t}k old PX 500; BRANCH.CREATE a; BRANCH.CREATE b; SET {t}k new; SADD {t}set b"
+    groups = (
+        plain_group(*map(bytes.split, lines.split(b";"))),
+        plain_group(b"SET {t}own 1".split())._replace(database=14),
+    )
+    machine.apply(10, header(STAMP_MS, V11) + b"".join(map(encode_group, groups)))
+    return machine
+
+
 def hooked_machine() -> StateMachine:
     """Return a state with a hook of a restricted user, a schema, and a failure."""
     machine = StateMachine()
@@ -1040,6 +1052,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield name, lambda path: write_machine_snapshot(path, machine_with_kept_replies(kept))
     name = "snapshot-1-state-6-cluster-11-branches"
     yield name, lambda path: write_machine_snapshot(path, machine_with_reserved_copies())
+    name = "snapshot-1-state-6-cluster-11-relatives"
+    yield name, lambda path: write_machine_snapshot(path, machine_with_relatives())
     yield f"orders-{V10}-history", write_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())

@@ -86,6 +86,7 @@ GROWTH_FACTOR_MAX: Final = 256
 """Far from the limit, entries are proposed without measuring for up to MEASURE_INTERVAL_MS, as long as no directive
 would be due even if the data had grown by this many times the size of their commands.
 """
+EXPIRY_AHEAD_MS: Final = 1000
 MINUTE_MS: Final = 60_000
 
 
@@ -475,7 +476,16 @@ class MemoryBudget:
         Measured usage does not include those commands yet, and small keys take several times the size of the commands
         that create them.
         """
+        if in_flight_bytes and self._machine.keyspace.copy_meter is not None and self._may_expiry_fill_ram():
+            return False
         return not self.limit or 8 * in_flight_bytes < max(self.limit - self.used, self.limit // 16)
+
+    def _may_expiry_fill_ram(self) -> bool:
+        """Return whether the branches that soon remove expired keys may copy more than the RAM holds."""
+        keyspace, soon_ms = self._machine.keyspace, self._now_ms + EXPIRY_AHEAD_MS
+        due = [keyspace.databases[header.database].next_expiry_ms for header in headers_of(keyspace)]
+        copies = sum([at_ms is not None and at_ms <= soon_ms for at_ms in due])
+        return copies * self.used > max(self.limit - self.used, 0) + beside_copies(self._least_spare_bytes)
 
     def skips_measuring(self, now_ms: int, entry_bytes: int) -> bool:
         """Return whether the next log entry needs no call of :meth:`directives`, which costs as much as fifty writes."""

@@ -235,14 +235,53 @@ EXPIRING = {
 
 @pytest.mark.parametrize("name", EXPIRING)
 def test_expiry_waits_in_branches_until_there_is_room(name):
-    node = with_branches(*EXPIRING[name])
+    node = with_branches(*EXPIRING[name], budget=BUDGET // 10)
     keyspace = node.machine.keyspace
+    node.write("SET own v PX 600", database=1)
     node.write("PING", after_ms=1000)
     assert keyspace.overdue() == keyspace.databases[1:6]
+    assert keyspace[1].stored(b"own") is None
     assert node.apply("HEXISTS k f0", "EXISTS {k}0", database=1) == [0, 0]
     assert node.machine.next_expiry_ms > node.machine.stamp_ms
-    limit(node, 20 * BUDGET).write("PING")
+    node.apply_group(ceiling_group(0, BUDGET))
+    node.write("PING")
+    assert keyspace.overdue() == keyspace.databases[4:6]
+    node.write("PING")
     assert not keyspace.overdue()
+
+
+@pytest.mark.parametrize(("ttl_ms", "branches", "is_allowed"), [(500, 5, False), (500, 1, True), (9000, 5, True)])
+def test_one_entry_is_in_flight_while_expiry_may_copy_too_much(ttl_ms, branches, is_allowed):
+    leader = test_memory.Node(maxmemory=BUDGET)
+    leader.budget.peer_spare_bytes = BUDGET
+    lines = f"SET k {PART * 50} PX {ttl_ms}", *(f"BRANCH.CREATE b{number}" for number in range(branches))
+    leader.lead(commands(*lines))
+    assert (leader.budget.allows(0), leader.budget.allows(100)) == (True, is_allowed)
+
+
+@pytest.mark.parametrize("command", ["SUNIONSTORE new k", "SINTERSTORE new k", "SORT k BY nosort LIMIT 0 1 STORE new"])
+def test_a_source_is_neither_copied_nor_charged(command, copies):
+    node = with_branches(SET, budget=BUDGET // 10)
+    assert node.write(command.replace(" k", " k absent", "INTER" in command), database=1) in {0, 1, 30}
+    assert not copies
+
+
+def test_a_write_that_changed_nothing_does_not_keep_a_branch():
+    node = with_branches(SET)
+    assert node.write(f"SADD k 0{PART}", database=1) == 0
+    assert error_of(node.write("BRANCH.DROP b1 IFUNCHANGED", version=V10)).startswith("CONFLICT")
+    assert node.write("BRANCH.DROP b1 IFUNCHANGED") == 1
+
+
+@pytest.mark.parametrize("name", ["set", "string", "slot"])
+def test_a_snapshot_does_not_share_again_what_has_been_paid_for(name):
+    node = with_branches(VALUES[name][0], "SET {k}lock v")
+    key = "{k}lock" if name == "slot" else "k"
+    node.apply(f"EXPIRE {key} 99", f"PERSIST {key}", database=1)
+    node.restart()
+    parent, branch = node.machine.keyspace.databases[:2]
+    assert branch.bucket(key_slot(b"k")) is not parent.bucket(key_slot(b"k"))
+    assert name == "slot" or branch.stored(b"k") is not parent.stored(b"k")
 
 
 def test_the_leader_counts_copies_at_once_and_reserves_room_only_while_there_is_some():

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from chaos.fuzz.spilling import EagerTier
 from chaos.tier import MemoryEngine
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
@@ -16,7 +17,9 @@ from raftkv.store import digest
 from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.digest import digest_of
 from raftkv.store.index_builds import finish_builds
+from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import value_type_of
+from tests.unit.history import command_node
 from tests.unit.machine.shard_machines import ShardMachine, words
 
 BRANCH = 15
@@ -192,3 +195,27 @@ def test_a_serving_node_loads_a_delta_in_steps():
     machine.adopt(staging)
     assert steps > 4
     assert full_digest(machine) == full_digest(node.machine)
+
+
+@pytest.mark.parametrize("change", ["FLUSHDB", "MSET k new {k}set new {k}ttl new", "PERSIST {k}ttl"])
+@pytest.mark.parametrize("is_tiered", [False, True])
+def test_branches_share_what_their_parent_has_replaced(change, is_tiered):
+    long, series = "x" * 100_000, "TS.CREATE {k}series LABELS a b"
+    node = command_node.Node(f"SET k {long}", f"SADD {{k}}set {long}", "SET {k}ttl v EX 99", series)
+    node.apply(*(f"BRANCH.CREATE b{number} DB {number}" for number in range(1, 6)), change)
+    node.apply("DEL k", "SET {k}own v", "EXPIRE {k}ttl 50", database=2)
+    node.apply("SET {k}own w", database=4)
+    if is_tiered:
+        EagerTier().spill(keyspace := node.machine.keyspace)
+        assert is_cold(keyspace[5].stored(b"{k}series"))
+    chunks, loaded = [*node.machine.dump()], StateMachine()
+    loaded.tier = EagerTier() if is_tiered else None
+    loaded.load(chunks)
+    assert sum(map(len, chunks)) < 2.1 * len(long)
+    assert full_digest(loaded) == full_digest(node.machine)
+    node.machine, databases = loaded, loaded.keyspace.databases
+    assert len({id(databases[number].stored(b"k")) for number in (1, 3, 4, 5)}) == 1
+    assert len({id(databases[number].bucket(key_slot(b"k"))) for number in (1, 3, 5)}) == 1
+    assert node.apply("SADD {k}set a", "APPEND k a", database=3) == [1, len(long) + 1]
+    assert node.apply("SCARD {k}set", "STRLEN k", database=5) == [1, len(long)]
+    assert [*node.read("TS.QUERYINDEX a=b", database=4)] == [b"{k}series"]
