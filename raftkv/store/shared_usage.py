@@ -35,7 +35,9 @@ _SAMPLES: Final = 64
 class SharedUsage:
     """The sweep over all families of one keyspace."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_behind: bool = False) -> None:
+        self.is_behind = is_behind
+        """Whether the databases may have differed before the first lap, which is then as fast as the calls allow."""
         self.used = 0
         """The bytes that no ledger counts."""
         self.swept_slots = 0
@@ -46,6 +48,8 @@ class SharedUsage:
         """Sweep as many slots as the time since the last call allows."""
         self._credit = min(self._credit + max(now_ms - self._swept_ms, 0) * WORK_PER_MS, WORK_MAX)
         self._swept_ms = now_ms
+        if self.is_behind:
+            self._credit = WORK_MAX
         for slot, size in families[0][0].take_copied_bytes().items():
             self.used += size
             self._by_slot[slot] += size
@@ -55,6 +59,7 @@ class SharedUsage:
             size = sum([self._sweep(family, slot) for family in families])
             self.used += size - self._by_slot[slot]
             self._by_slot[slot] = size
+        self.is_behind &= self.swept_slots < SLOTS
 
     def _sweep(self, family: Sequence[SharingTables], slot: int) -> int:
         first = family[0]

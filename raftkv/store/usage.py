@@ -192,6 +192,8 @@ class KeyspaceUsage:
                     (usage for usage in known if usage.ledger is database.ledger), None
                 ) or MemoryUsage(database, self._rng.getrandbits(64), spills=spills and not database.eventual)
                 self._configure(usage)
+                if database.family and not database.is_copy and not usage.complete:  # as after loading a snapshot
+                    self._shared = SharedUsage(is_behind=True)
             ledger = usage.ledger
             ledger.now_ms = clock
             if database.family:
@@ -223,6 +225,11 @@ class KeyspaceUsage:
             usage.ledger.accesses = 0
         self._clock_ahead = self._clock - now_ms
         return self._clock
+
+    @property
+    def lacks_shared_data(self) -> bool:
+        """Whether :attr:`used` may be far too low, because what branches keep has not been measured once."""
+        return self._shared is not None and self._shared.is_behind
 
     @property
     def swept_slots(self) -> int:

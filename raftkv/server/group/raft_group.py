@@ -39,6 +39,7 @@ from raftkv.server.memory import (
     HeapTrimmer,
     MemoryBudget,
     MemoryManager,
+    free_urgently,
     release_free_memory,
     window_bytes,
 )
@@ -66,6 +67,7 @@ from raftkv.server.writes import (
     Ticker,
 )
 from raftkv.store.jobs import table_share
+from raftkv.store.lazy_free import PROCESS_QUEUE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -364,6 +366,8 @@ class RaftGroup(Component):
         much.
         """
         self._apply_seconds.observe(seconds)
+        if PROCESS_QUEUE and self.memory.is_process_above_limit(read_resident_bytes()):
+            free_urgently(self._process.clock.monotonic, seconds)  # a replay discards faster than the usual turns free
         if seconds > LARGE_ENTRY_S and self.memory.own_limit:  # after a start, the data's size is not known yet
             self._entry_trimmer.check(0, self.memory.available)
         if self.pubsub.entry_messages:

@@ -4,7 +4,7 @@ from raftkv.server.memory.allocator import HeapTrimmer, map_large_blocks, releas
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.cursors import Cursors
 from raftkv.server.memory.eviction import EvictionSelector
-from raftkv.server.memory.lazy_freeing import LazyFreeing
+from raftkv.server.memory.lazy_freeing import LazyFreeing, free_urgently
 from raftkv.server.memory.limits import CLIENTS_SHARE, BufferDefaults, effective_settings, tier_limit, window_bytes
 from raftkv.server.memory.manager import MemoryManager
 from raftkv.server.memory.young_generation import GC_GENERATIONS, YoungGenerationLimit
@@ -23,6 +23,7 @@ __all__ = [
     "MemoryManager",
     "YoungGenerationLimit",
     "effective_settings",
+    "free_urgently",
     "map_large_blocks",
     "memory_available",
     "release_free_memory",

@@ -270,6 +270,10 @@ class MemoryBudget:
         excess -= excess % max(self.available // SPARE_STEPS, SPARE_STEP_BYTES_MIN)  # so that it seldom changes
         return self._spare_after(excess)
 
+    def is_process_above_limit(self, resident_bytes: int) -> bool:
+        """Return whether a process of this size has used more of the spare RAM than branches would leave."""
+        return 0 < self.own_limit < resident_bytes - BASE_BYTES - beside_copies(self._spare_after(0))
+
     @property
     def _least_spare_bytes(self) -> int:
         return min(self.spare_bytes, self.peer_spare_bytes)
@@ -462,7 +466,7 @@ class MemoryBudget:
         if not self._machine.memory.full:
             return bool(self.excess) or self.peer_is_full
         if not self.excess:
-            return not self.peer_is_full
+            return not (self.peer_is_full or self._usage.lacks_shared_data)
         return self._reclaimable > 0 or (self._may_search and self.victims().possible)
 
     def needs_entry(self, version: int) -> bool:
@@ -543,7 +547,7 @@ class MemoryBudget:
                     self._next_search_ms = self._now_ms + SEARCH_PAUSE_MS
         groups += [evict_group(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
         full = victims.freed < wanted and not (self.eventual_can_evict and self._above <= self.eventual_used)
-        full |= self.peer_is_full
+        full |= self.peer_is_full or (memory.full and self._usage.lacks_shared_data)
         if full != memory.full:
             groups.append(full_group(full=full))
         self._freeing += victims.freed
@@ -559,6 +563,8 @@ class MemoryBudget:
         """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom
+        if headroom is not None and self.limit and self._usage.lacks_shared_data:
+            return []
         if not self.limit or version not in GROWTH_CEILING:
             return [] if headroom is None else [ceiling_group(memory.revision, None)]
         evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY

@@ -16,8 +16,16 @@ TURN_S: Final = 0.002
 """How long data is freed in one iteration of the event loop."""
 TRIM_AFTER_S: Final = 0.02
 """The heap is trimmed after this much freeing, because trimming visits every free block."""
+URGENT_TURN_S: Final = 0.05
 
 os.register_at_fork(after_in_child=PROCESS_QUEUE.forget_workers)
+
+
+def free_urgently(monotonic: Callable[[], float], apply_s: float) -> None:
+    """Free discarded data after an entry that took ``apply_s``, for long enough to outpace the log."""
+    until = monotonic() + URGENT_TURN_S + apply_s
+    while PROCESS_QUEUE and monotonic() < until:
+        PROCESS_QUEUE.release(1)
 
 
 class LazyFreeing(Component):

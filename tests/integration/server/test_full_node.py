@@ -296,6 +296,22 @@ def test_branches_that_all_edit_the_same_data(make_target, monkeypatch, shape, f
                 connection.request("BRANCH.DROP", number)
 
 
+def test_a_replay_frees_dropped_branches_as_fast_as_it_makes_them(make_target, monkeypatch):
+    target = make_target(1, 1, NEW_INTERPRETER, maxmemory=128 * MIB, maxmemory_policy="noeviction")
+    with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
+        target.start()
+        connection = clients.connect()
+        connection.request("SETRANGE", "large", 40 * MIB, "x")
+        connection.request("MSET", *chain(*((key, 1) for key in range(50_000))))
+        for number in range(60):
+            for command in ["BRANCH.CREATE", "b"], ["SETBIT", "large", number, 1], ["BRANCH.DROP", "b"]:
+                connection.request(*command)
+        report(target, "the branches", RAM_BYTES_MIN)
+        target.restart()
+        assert clients.connect().request("BITCOUNT", "large", 0, 100) == 60
+        report(target, "restart", RAM_BYTES_MIN)
+
+
 def test_a_full_tiered_node_has_room_for_a_watch_replay(make_target, monkeypatch):
     target = make_target(1, 1, NEW_INTERPRETER, maxmemory=128 * MIB)
     with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:

@@ -297,6 +297,19 @@ def test_the_leader_counts_copies_at_once_and_reserves_room_only_while_there_is_
     assert leader.machine.digest() == follower.machine.digest()
 
 
+def test_a_restarted_leader_grants_no_room_before_it_has_measured_the_branches():
+    old, new = (test_memory.Node(quick=False, maxmemory=BUDGET) for _ in range(2))
+    old.lead(commands(f"SET {{a}}k {PART * 60}", "BRANCH.CREATE b", f"SET {{a}}k {PART * 61}"))
+    while not old.machine.memory.full:
+        old.lead(commands("PING"))
+    new.machine.load(old.machine.dump())
+    for _ in range(60):
+        assert error_of(*new.lead(commands("SET more v"))[0]).startswith("OOM")
+        assert new.machine.memory.headroom < BUDGET // 2
+    assert new.budget.used > BUDGET
+    assert new.lead(commands("BRANCH.DROP b")) + new.lead(commands("SET more v")) == [[1], ["OK"]]
+
+
 @pytest.mark.parametrize("seed", soak_after(4, range(scaled(200))))
 def test_replicas_refuse_alike_whatever_they_share(seed):
     rng, generator = Random(seed), cases.generator_of(seed)

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from raftkv import fast
-from raftkv.server.memory import LazyFreeing
+from raftkv.server.memory import LazyFreeing, free_urgently
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.lazy_free import PROCESS_QUEUE
 from tests.unit.consensus.linked import on_loop
@@ -119,6 +119,17 @@ def test_a_forked_child_frees_at_once():
         fast.ListValue([b"x"] * 40_000)
         os._exit(bool(PROCESS_QUEUE))
     assert os.waitpid(pid, 0)[1] == 0
+
+
+@pytest.mark.usefixtures("working")
+def test_urgent_freeing_lasts_longer_than_the_entry_before_it():
+    ticks = count()
+    filled(b"v").clear()
+    free_urgently(lambda: next(ticks) / 100, 0.1)
+    assert PROCESS_QUEUE
+    assert next(ticks) > 15
+    free_urgently(float, 0)
+    assert not PROCESS_QUEUE
 
 
 @on_loop
