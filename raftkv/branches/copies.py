@@ -4,7 +4,7 @@ The first write to a shared table or value copies it whole, so a few short comma
 Replicas differ in what they really share. What a write may copy therefore follows from replicated state:
 
 * **A parent** copies each value at most once after a branch is made. The leader reserves RAM for that and says so in the
-  log (:attr:`JobLimits.branch_index`). From then on, the parent's writes are neither measured nor slowed down.
+  log (:attr:`JobLimits.branch_index`). From then on, its writes are not charged, and keep the fast path.
 * **A branch** is charged for each key and slot that has no row in its base, before the command runs. So is a parent
   without a reservation, once per log entry.
 
@@ -74,8 +74,7 @@ class CopyMeter:
     def run(self, ctx: Context, argv: Argv, run: Callable[[Context, Argv], Reply]) -> Reply:
         """Charge for a command, and call ``run`` with it. Raises CommandError."""
         command, large = lookup(argv), None
-        is_refused = ctx.out_of_memory and "denyoom" in command.flags
-        if command.write and command.group not in _NESTING_GROUPS and not is_refused:
+        if command.write and command.group not in _NESTING_GROUPS and _may_change(ctx, command, argv):
             for number in sorted(self._charged.keys() - {ctx.db_index}) if command.cross_database(argv) else ():
                 self.before_writes(ctx, number, command.keys_of(argv))
             if ctx.db_index in self._charged:
@@ -155,6 +154,13 @@ class CopyMeter:
     def _room(self, growth: GrowthMeter) -> int:
         spare = 0 if (limits := self._keyspace.job_limits) is None else limits.request_bytes_max
         return (growth.ceiling or 0) - growth.grown - self._table_bytes - self._expiry_bytes + beside_copies(spare)
+
+
+def _may_change(ctx: Context, command: Command, argv: Argv) -> bool:
+    """Return False for a write that a full node refuses anyway, and for one that polls or deletes absent keys."""
+    if "denyoom" in command.flags:
+        return not ctx.out_of_memory
+    return any(ctx.db.stored(key) is not None for key in command.keys_of(argv))
 
 
 def _table_bytes(database: Database, slots: Iterable[int]) -> int:

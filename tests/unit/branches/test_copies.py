@@ -139,6 +139,11 @@ def test_the_parent_and_deletions_copy_no_value(run):
         assert not isinstance(run(node, lines), CommandError)
 
 
+def test_absent_keys_can_be_polled_without_room():
+    node = with_branches(VALUES["slot"][0], budget=BUDGET // 10)
+    assert node.apply("LPOP {k}queue", "DEL {k}lock", database=1) == [None, 0]
+
+
 def test_a_parent_edits_its_values_however_full_the_node_is():
     node = with_branches(SET)
     go_far_above(node)
