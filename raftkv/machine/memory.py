@@ -36,14 +36,14 @@ from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import extensions_of, reclaim
 from raftkv.store.index_builds import all_indexes
-from raftkv.store.jobs import JobLimits
+from raftkv.store.jobs import BranchLimits, JobLimits
 from raftkv.store.keyspace import Keyspace
 
 MEMORY: Final = b"memory"
 NONE: Final = b"NONE"
 ANY: Final = b"ANY"
 EXPIRING: Final = b"EXPIRING"
-_decode_job_limits: Final = msgspec.msgpack.Decoder(JobLimits | None).decode
+_decode_job_limits: Final = msgspec.msgpack.Decoder(BranchLimits | None).decode
 
 
 def settings_group(values: Mapping[str, str]) -> Group:
@@ -100,7 +100,7 @@ class _Packed(msgspec.Struct, array_like=True):
 
     Omitted if there is no limit, as older nodes expect.
     """
-    job_limits: JobLimits | None = None
+    job_limits: BranchLimits | None = None
     """Omitted if there are none, as is always the case below cluster version 10."""
 
 
@@ -209,7 +209,7 @@ class MemoryState:
         self._use_job_limits(keyspace, limits)
 
     def _use_job_limits(self, keyspace: Keyspace, limits: JobLimits | None) -> None:
-        self.job_limits = keyspace.job_limits = limits
+        self.job_limits = keyspace.job_limits = limits and limits.with_branch_index(limits.branch_index)
         for extension in extensions_of(keyspace):
             extension.limits_changed()
 

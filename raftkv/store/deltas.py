@@ -33,7 +33,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 _Deadline = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
-class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
+class Layout(msgspec.Struct, array_like=True):
     """How to assemble one slot of a copy."""
 
     slot: Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)]
@@ -45,6 +45,11 @@ class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
     """
     relatives: list[tuple[_Count, _Count]] = []
     """The number of each run that is a range in a relative's slot instead, with the number of that database."""
+
+    @property
+    def fields(self) -> tuple[object, ...]:
+        """The stored form. Without relatives, it is that of the earlier cluster versions."""
+        return msgspec.structs.astuple(self)[: None if self.relatives else -1]
 
 
 def differences(

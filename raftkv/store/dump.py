@@ -154,7 +154,7 @@ def _delta_bodies(
 
     yield from _key_bodies(index, own_keys(), large_bytes)
     for start in range(0, len(layouts), _BLOCK_LAYOUTS_MAX):
-        yield b"D" + encode_msgpack(layouts[start : start + _BLOCK_LAYOUTS_MAX])
+        yield b"D" + encode_msgpack([layout.fields for layout in layouts[start : start + _BLOCK_LAYOUTS_MAX]])
     yield from _index_bodies(index, copy)
 
 

@@ -30,13 +30,31 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     """0 without tiering. In cluster version 10, the size of the values that one command may hold."""
     request_bytes_max: int = 0
     """What one request may use beyond ``maxmemory`` (:mod:`raftkv.commands.request_memory`)."""
-    branch_index: int = 0
-    """The RAM can hold the copies that parents make for the branches up to this entry (:mod:`raftkv.branches.copies`)."""
 
     @property
     def fields(self) -> tuple[object, ...]:
-        """The form that is stored and hashed. Cluster version 10 lacks the last two fields."""
-        return msgspec.structs.astuple(self)[: None if self.branch_index else -1 if self.request_bytes_max else -2]
+        """The form that is stored and hashed. Cluster version 10 lacks the last field."""
+        return msgspec.structs.astuple(self)[: None if self.request_bytes_max else -1]
+
+    @property
+    def branch_index(self) -> int:
+        """The RAM can hold what parents copy for the branches up to this entry (:mod:`raftkv.branches.copies`)."""
+        return 0
+
+    def with_branch_index(self, index: int) -> JobLimits:
+        """Return these limits with another :attr:`branch_index`. Without one, they keep their shorter stored form."""
+        fields = self.is_paused, self.admitted, self.pending_bytes_max, self.command_bytes_max, self.request_bytes_max
+        return BranchLimits(*fields, index) if index else JobLimits(*fields)
+
+
+class BranchLimits(JobLimits, frozen=True):
+    """The limits while a branch exists."""
+
+    reserved_index: int = 0
+
+    @property
+    def branch_index(self) -> int:
+        return self.reserved_index
 
 
 def table_share(spare_bytes: int) -> int:

@@ -423,8 +423,10 @@ class MemoryBudget:
             tuple(admitted),
             max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES)),
             min(self.tier_limit + self.available // REQUEST_SHARE, MAX_HEADROOM_BYTES) if self.tiers else 0,
-            *((self._least_spare_bytes, self._reserved_branch_index(logged)) if version in REQUEST_BUDGET else ()),
+            self._least_spare_bytes if version in REQUEST_BUDGET else 0,
         )
+        if limits.request_bytes_max:
+            limits = limits.with_branch_index(self._reserved_branch_index(logged))
         if (
             logged is not None
             and (logged.is_paused, logged.admitted) == (limits.is_paused, limits.admitted)
