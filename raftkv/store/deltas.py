@@ -10,7 +10,7 @@ Replicas may describe the same copy differently, since a value on disk is never 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, starmap, zip_longest
 from operator import eq
 from typing import Annotated, Any, Final
@@ -62,27 +62,40 @@ def differences(
     """
     for slot in sorted(copy.differing_slots(source)):
         bucket, theirs, rows = copy.bucket(slot), source.bucket(slot), written(slot)
-        lenders: dict[bytes, int | None] = {}
-        own: dict[bytes, Any] = {}
-        for key, value in bucket.items():
-            may_share = key not in rows or (type(value) is bytes and len(value) <= LONG_STRING_BYTES)
-            if bucket.shares(theirs, key) or (may_share and _is_equal(value, theirs.get(key))):
-                lenders[key] = None
-            else:
-                own[key] = value
         tables: dict[int | None, KeyTable] = {None: theirs}
-        for number, relative in relatives.items():
-            if (table := relative.bucket(slot)) is bucket:
-                lenders, own, tables[number] = dict.fromkeys(bucket, number), {}, table
-                break
-        for number, relative in relatives.items() if own else ():
-            if (table := relative.bucket(slot)) is not theirs:
-                for key in [key for key in own if bucket.shares(table, key)]:
-                    lenders[key], tables[number] = number, table
-                    del own[key]
+        lenders: dict[bytes, int | None] = dict.fromkeys(_lent(bucket, theirs, bucket, rows))
         layout = _layout(slot, bucket, tables, lenders)
-        if rows or layout != Layout(slot, [(0, len(theirs))] if theirs else [], []):
-            yield layout, own
+        if not rows and layout == Layout(slot, [(0, len(theirs))] if theirs else [], []):
+            continue
+        own = {key: value for key, value in bucket.items() if key not in lenders}
+        for number, relative in relatives.items() if bucket else ():
+            if (table := relative.bucket(slot)) is theirs:
+                continue
+            if table is bucket or (not rows and _is_whole(bucket, table)):  # so that the table is shared too
+                lenders, own, tables = dict.fromkeys(bucket, number), {}, {None: theirs, number: table}
+                break
+            for key in [*_lent(bucket, table, own, rows)]:
+                lenders[key], tables[number] = number, table
+                del own[key]
+        yield _layout(slot, bucket, tables, lenders) if len(tables) > 1 else layout, own
+
+
+def _lent(bucket: KeyTable, table: KeyTable, keys: Iterable[bytes], rows: Collection[bytes]) -> Iterator[bytes]:
+    """Yield those of the ``keys`` of ``bucket`` that can take their value from ``table``."""
+    for key in keys:
+        if bucket.shares(table, key):
+            yield key
+        elif (other := table.get(key)) is not None:
+            is_short = type(other) is bytes and len(other) <= LONG_STRING_BYTES
+            if (is_short or key not in rows) and _is_equal(bucket.get(key), other):
+                yield key
+
+
+def _is_whole(bucket: KeyTable, table: KeyTable) -> bool:
+    """Return whether two tables have the same keys in the same order, with the same values and deadlines."""
+    if len(bucket) != len(table) or [*bucket] != [*table] or bucket.deadlines() != table.deadlines():
+        return False
+    return all(starmap(eq, zip_longest(bucket, _lent(bucket, table, bucket, ()))))
 
 
 def _layout(
