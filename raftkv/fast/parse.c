@@ -8,13 +8,19 @@ static inline int read_size(PyObject *given, Py_ssize_t *size)
     return *size != -1 || !PyErr_Occurred();
 }
 
-enum { SHARED_WORDS = 2 }; /* the name, and the key or script */
+/* Return how many of a command's first words the next one may share: the name, and the digest of EVALSHA. No key may be
+ * shared, because the ledger tells the accesses of two commands apart by the identity of their keys. */
+static inline Py_ssize_t shared_words(PyObject *command)
+{
+    PyObject *name = PyList_GET_SIZE(command) > 1 ? PyList_GET_ITEM(command, 0) : NULL;
+    return !name ? PyList_GET_SIZE(command) : PyOS_stricmp(PyBytes_AS_STRING(name), "EVALSHA") ? 1 : 2;
+}
 
 /* Return a command's word at `index`. A pipeline tends to repeat its first words, and the object in the previous command
  * needs no allocation and no second hash. `previous` may be NULL. */
 static inline PyObject *word_at(const Arg *word, PyObject *previous, Py_ssize_t index)
 {
-    PyObject *known = previous && index < Py_MIN(SHARED_WORDS, PyList_GET_SIZE(previous)) ? PyList_GET_ITEM(previous, index) : NULL;
+    PyObject *known = previous && index < 2 && index < shared_words(previous) ? PyList_GET_ITEM(previous, index) : NULL;
     if (known && PyBytes_GET_SIZE(known) == word->size && !memcmp(PyBytes_AS_STRING(known), word->at, (size_t)word->size))
         return Py_NewRef(known);
     return bytes_of(word);
