@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import socket
 from collections.abc import Iterator
 from functools import cache, cached_property
 from typing import Any
@@ -93,6 +94,14 @@ class ByCost(LoadScopeScheduling):
 def _old_rules() -> None:
     """Load them before any test patches a function that they override or import."""
     rules_of(V1)
+
+
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A port that refuses connections. It stays bound, because another worker could listen on a released one."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

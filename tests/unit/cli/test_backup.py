@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import socket
 from types import SimpleNamespace
 
 import pytest
@@ -136,12 +135,10 @@ def test_an_unreachable_node_or_a_released_snapshot_leaves_no_file(node, tmp_pat
     assert not list(tmp_path.glob("b.backup*"))
 
 
-def test_an_unreachable_node_is_named_in_the_error(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
-    done = run("-p", port, "-o", tmp_path / "b.backup")
+def test_an_unreachable_node_is_named_in_the_error(tmp_path, closed_port):
+    done = run("-p", closed_port, "-o", tmp_path / "b.backup")
     assert done.exit_code == 1
-    assert f"cannot connect to 127.0.0.1:{port}: Connection refused" in done.stderr
+    assert f"cannot connect to 127.0.0.1:{closed_port}: Connection refused" in done.stderr
     assert not list(tmp_path.glob("b.backup*"))
 
 

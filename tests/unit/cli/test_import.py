@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import time
 
 from typer.testing import CliRunner
@@ -12,16 +11,14 @@ from raftkv.cli.app import app
 from raftkv.migration.live import importer
 
 
-def test_an_unreachable_node_is_reported_quickly(tmp_path, monkeypatch):
+def test_an_unreachable_node_is_reported_quickly(tmp_path, monkeypatch, closed_port):
     monkeypatch.setattr(importer, "FIRST_REPLY_S", 0.3)
     file = tmp_path / "commands.aof"
     file.write_bytes(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n")
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
     began = time.monotonic()
-    done = CliRunner().invoke(app, ["import", str(file), "--to", f"127.0.0.1:{port}"])
+    done = CliRunner().invoke(app, ["import", str(file), "--to", f"127.0.0.1:{closed_port}"])
     assert done.exit_code == 1
-    assert f"cannot connect to 127.0.0.1:{port}" in done.stderr
+    assert f"cannot connect to 127.0.0.1:{closed_port}" in done.stderr
     assert time.monotonic() - began < importer.DEADLINE_S / 4
 
 

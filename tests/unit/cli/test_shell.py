@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import socket
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -76,13 +75,6 @@ def port() -> Iterator[int]:
         yield server.server_address[1]
         server.shutdown()
         thread.join()
-
-
-@pytest.fixture
-def closed() -> Iterator[int]:
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        yield bound.getsockname()[1]
 
 
 def shell_on(port: int, **options: object) -> tuple[Shell, io.BytesIO]:
@@ -238,14 +230,14 @@ def test_a_pipe_that_is_cut_off_says_so(port: int, tmp_path: Path):
     assert outcome.problem
 
 
-def test_probe_finds_the_leader_and_unreachable_nodes(port: int, closed: int):
+def test_probe_finds_the_leader_and_unreachable_nodes(port: int, closed_port: int):
     assert probe.status(("127.0.0.1", port)) == {"role": "leader", "term": "3"}
-    assert probe.leader([("127.0.0.1", closed), ("127.0.0.1", port)]) == 1
-    assert probe.leader([("127.0.0.1", closed)]) is None
+    assert probe.leader([("127.0.0.1", closed_port), ("127.0.0.1", port)]) == 1
+    assert probe.leader([("127.0.0.1", closed_port)]) is None
     assert probe.serves(("127.0.0.1", port))
-    assert not probe.serves(("127.0.0.1", closed))
+    assert not probe.serves(("127.0.0.1", closed_port))
     with pytest.raises(TimeoutError, match="no leader"):
-        probe.wait_leader([("127.0.0.1", closed)], within_s=0.1)
+        probe.wait_leader([("127.0.0.1", closed_port)], within_s=0.1)
 
 
 def plan(port: int, password: str = "", **changes: object) -> bench.Plan:
@@ -283,10 +275,10 @@ def test_bench_counts_errors_by_kind(port: int, monkeypatch: pytest.MonkeyPatch)
         bench.run_plan(plan(port, password="wrong"))
 
 
-def test_bench_reports_refused_connections(closed: int, monkeypatch: pytest.MonkeyPatch):
+def test_bench_reports_refused_connections(closed_port: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(bench, "RECONNECTS_MAX", 2)
     monkeypatch.setattr(bench, "RECONNECT_DELAY_S", 0.001)
-    result = bench.run_plan(plan(closed, clients=2))
+    result = bench.run_plan(plan(closed_port, clients=2))
     assert result.errors == {"cannot connect": 4}
     assert not result.latencies_us
 

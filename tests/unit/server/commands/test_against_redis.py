@@ -20,6 +20,7 @@ from raftkv.commands.unsupported import UNSUPPORTED
 from raftkv.errors import RaftKVError
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.server.commands.introspection import info_entry, is_container, with_subcommands
+from tests.ports import free_ports
 
 pytestmark = [
     pytest.mark.integration,
@@ -68,13 +69,11 @@ NOT_COMPARED = {
 
 @pytest.fixture(scope="module")
 def redis_port() -> Iterator[int]:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    if port > 55_535:  # the cluster bus listens 10,000 above
-        port -= 20_000
+    port, bus_port = free_ports(2)
+    cluster = ["--cluster-enabled", "yes", "--cluster-port", str(bus_port)]
     with tempfile.TemporaryDirectory() as directory:
         process = subprocess.Popen(
-            ["redis-server", "--port", str(port), "--save", "", "--dir", directory, "--cluster-enabled", "yes"],
+            ["redis-server", "--port", str(port), "--save", "", "--dir", directory, *cluster],
             stdout=subprocess.DEVNULL,
         )
         try:
