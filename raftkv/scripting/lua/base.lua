@@ -173,7 +173,14 @@ end
 function G.unpack(...)
   local list, first, last = ...
   if type(list) == "table" then
-    local count = (first or last) and (core.to_int(last) or #list) - (core.to_int(first) or 1) or #list
+    if first or last then
+      local count = (core.to_int(last) or #list) - (core.to_int(first) or 1)
+      -- Lua's own count would overflow, and it would write past the end of its stack.
+      if count >= 2 ^ 31 - 1 and (last == nil or core.to_int(last)) then fail("too many results to unpack") end
+      if count > 16 and count < 8000 then spend(count) end
+      return unpack(...)
+    end
+    local count = #list
     if count > 16 and count < 8000 then spend(count) end
   end
   return unpack(...)
