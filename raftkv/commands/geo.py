@@ -19,7 +19,7 @@ from raftkv.errors import CommandError, LimitError
 from raftkv.fast import ZSet, decode_score, within_bounds
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES, STEPS
 from raftkv.geo import geohash
-from raftkv.geo.geohash import EXACT, FAST, WHOLE_MAP, Shape
+from raftkv.geo.geohash import EXACT, FAST, WHOLE_MAP, Shape, Sphere
 from raftkv.geo.polygons import VERTICES_MAX, Polygon
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
 from raftkv.rules import versioned
@@ -32,6 +32,8 @@ DistanceFunction = Callable[[Location], float | None]
 
 _BASE32: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _GEOHASH_LENGTH: Final = 11
+_EXACT_DISTANCE_COST: Final = 4
+"""In examined members. The cost of a search that stores its result includes this already."""
 _READ_MEMBERS: Final = 128
 _SEARCH_AREA: Final = "((FROMMEMBER member | FROMLONLAT longitude latitude) (BYRADIUS radius (M | KM | FT | MI) | BYBOX width height (M | KM | FT | MI)) | BYPOLYGON num-vertices longitude latitude longitude latitude longitude latitude [longitude latitude ...])"
 _ORDER: Final = "[ASC | DESC] [COUNT count [ANY]]"
@@ -158,7 +160,13 @@ def geodist(ctx: Context, argv: Argv) -> Reply:
     one, other = map(zset.score, argv[2:4])
     if one is None or other is None:
         return None
-    return _format_distance(FAST.distance(decode_score(one), decode_score(other)) / unit)
+    return _format_distance(_sphere(ctx).distance(decode_score(one), decode_score(other)) / unit)
+
+
+@versioned
+def _sphere(ctx: Context) -> Sphere:
+    """Return the arithmetic for a reply. A script may store what it reads, so it gets the same bits on every machine."""
+    return EXACT if ctx.in_script else FAST
 
 
 def _format_distance(distance: float) -> bytes:
@@ -259,16 +267,20 @@ class _Search:
         if self.area is None:
             raise CommandError(f"exactly one of BYRADIUS and BYBOX can be specified for {printable_arg(name)}")
 
-    def _measure(self, shape: Shape | Polygon) -> DistanceFunction:
+    @property
+    def _needs_distances(self) -> bool:
+        is_shown = self.target is None and (self.order or b"WITHDIST" in self.with_options)
+        return bool(self.stores_distance or (self.count and not self.any) or is_shown)
+
+    def _measure(self, shape: Shape | Polygon, sphere: Sphere) -> DistanceFunction:
         """Return the function that gives a location's distance from the search centre, or None for a location outside
         ``shape``.
 
-        A search that stores its result, such as GEOSEARCHSTORE, must give the same result on every replica, so it uses
-        slower, exact arithmetic.
+        Exact arithmetic is slow, so it is used only near the boundary, and for distances that affect the result.
         """
-        if self.target is None:
+        if sphere is FAST:
             return shape.distance_to
-        if self.stores_distance or (self.count and not self.any):
+        if self._needs_distances:
             return lambda location: shape.distance_to(location, EXACT) if shape.contains(location) else None
         return lambda location: 0.0 if shape.contains(location) else None
 
@@ -278,8 +290,8 @@ class _Search:
         """
         shape = self._shape()
         bounds = shape.score_bounds() if isinstance(shape, Shape) else WHOLE_MAP
-        cells = shape.cells(FAST if self.target is None else EXACT)
-        found = _matches_in_cells(ctx, zset, cells, bounds, self._measure(shape))
+        sphere = _sphere(ctx) if self.target is None else EXACT
+        found = _matches_in_cells(ctx, zset, shape.cells(sphere), bounds, self._measure(shape, sphere))
         if self.any:
             found = islice(found, self.count)
         try:
@@ -290,6 +302,8 @@ class _Search:
         finally:  # a script also pays for a search that exceeds the limit
             if self.polygon is not None:
                 ctx.examined += self.polygon.edge_tests // 50
+        if sphere is EXACT and self.target is None and self._needs_distances:
+            ctx.examined += _EXACT_DISTANCE_COST * len(members)
         if self.order or (self.count and not self.any):
             members.sort(key=_DISTANCE, reverse=self.order == b"DESC")
         return members[: self.count or None]

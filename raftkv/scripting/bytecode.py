@@ -7,10 +7,11 @@ and compatible with Redis:
 - ``LT`` and ``LE`` are charged by length once the script holds a long string.
 - ``SETTABLE`` and ``GETTABLE`` are left to the runtime if the key is an object, such as a table, because its memory
   address would decide the iteration order and the table's size.
-- ``SETTABLE`` of a literal ``nil`` notifies the runtime, because ``next`` spends time skipping the empty slot.
+- ``SETTABLE`` of ``nil`` notifies the runtime, because ``next`` spends time skipping the empty slot.
 - ``TAILCALL`` of a library function becomes a plain call, so that errors name the calling line. Redis' library is
   written in C, which keeps the caller's frame; ours is written in Lua. Other tail calls are unchanged.
 - ``SETGLOBAL`` is redirected to a name that does not exist, so that it always fails.
+- Arithmetic is rewritten by arithmetic.py.
 
 A guard is a few instructions inserted before the guarded instruction. It calls a global whose name is not a valid Lua
 identifier (lua/core.lua) and uses only free registers. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua
@@ -20,9 +21,10 @@ identifier (lua/core.lua) and uses only free registers. The format is that of ``
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import accumulate
-from typing import Final
+from typing import ClassVar, Final
 
 from raftkv.rules import versioned
 
@@ -30,6 +32,7 @@ _HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
 """Little-endian, with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
 _INT: Final = struct.Struct("<i")
 _SIZE: Final = struct.Struct("<Q")
+_DOUBLE: Final = struct.Struct("<d")
 _SPAN: Final = struct.Struct("<ii")
 
 _MOVE, _LOADK, _LOADBOOL, _LOADNIL, _GETUPVAL, _GETGLOBAL, _GETTABLE, _SETGLOBAL, _SETUPVAL, _SETTABLE = range(10)
@@ -40,9 +43,6 @@ _DATA: Final = 63
 _JUMPS: Final = frozenset({_JMP, _FORLOOP, _FORPREP})
 _KEEP_A: Final = frozenset({_SETGLOBAL, _SETUPVAL, _SETTABLE, _JMP, _EQ, _LT, _LE, _TEST, _SETLIST, _CLOSE, _DATA})
 _SET_ONLY_A: Final = frozenset({*range(_SETGLOBAL), _NEWTABLE, *range(_ADD, _CONCAT), _TESTSET, _CLOSURE}) - {_LOADNIL}
-_NEED_OPERAND_TYPES: Final = frozenset({_GETTABLE, _SETTABLE, _CONCAT, _LT, _LE})
-_GUARDED: Final = _NEED_OPERAND_TYPES | {_TAILCALL, _SETGLOBAL}
-_NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL, _GETTABLE}
 _OPCODES: Final = bytes(byte & 63 for byte in range(256))
 _PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
 """``bytes.translate`` tables for the first byte of an instruction. ``_OPCODES`` extracts the opcode, and
@@ -59,7 +59,6 @@ _NO_JUMP: Final = 131071
 _BX_MAX: Final = 262143
 _REGISTERS_MAX: Final = 250
 _GUARD_REGISTERS: Final = 4
-_REMOVAL_WORDS: Final = 3
 _SHORT_BYTES: Final = 64
 """A string constant up to this length is not worth charging for."""
 _OTHER, _NUMBER, _SHORT_STRING = range(3)
@@ -69,22 +68,22 @@ class _TooComplexError(Exception):
     """With the runtime checks inserted, a function would exceed the limits of the Lua 5.1 bytecode format."""
 
 
-def instrument(version: int, dump: bytes) -> bytes | None:
+def instrument(version: int, dump: bytes, kind: type[_Function]) -> bytes | None:
     """Insert runtime checks for cost, memory and determinism into Lua bytecode produced by ``string.dump``.
 
     Return the new bytecode, or None if it would exceed the limits of the Lua 5.1 format.
     """
     if not dump.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {dump[: len(_HEADER)].hex()}; only {_HEADER.hex()} is supported")
-    if (simple := _without_tail_calls(version, dump)) is not None:
+    if (simple := _without_tail_calls(version, dump, kind)) is not None:
         return simple
     try:
-        return _HEADER + _Function(dump, len(_HEADER)).guarded(version)
+        return _HEADER + kind(dump, len(_HEADER)).guarded(version)
     except _TooComplexError:
         return None
 
 
-def _without_tail_calls(version: int, dump: bytes) -> bytes | None:
+def _without_tail_calls(version: int, dump: bytes, kind: type[_Function]) -> bytes | None:
     """Return the bytecode with all tail calls turned into plain calls, or None if the script needs any other rewriting.
 
     This is the fast path of :func:`instrument`, for a script that needs no inserted runtime checks and defines no
@@ -94,7 +93,9 @@ def _without_tail_calls(version: int, dump: bytes) -> bytes | None:
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]
     ops = dump[start:end:4].translate(_OPCODES)
-    if not _NOT_SIMPLE.isdisjoint(ops) or len(ops) > _NO_DATA_WORDS or _reads_by_variable(version, dump[start:end]):
+    if _CLOSURE in ops or _SETGLOBAL in ops or not kind.rewritten.intersection(ops) <= {_GETTABLE}:
+        return None
+    if len(ops) > _NO_DATA_WORDS or _reads_by_variable(version, dump[start:end]):
         return None
     changed = bytearray(dump)
     changed[start:end:4] = dump[start:end:4].translate(_PLAIN_CALLS)
@@ -137,12 +138,29 @@ def _store_object_key(_version: int, free: int, load_value: int, skipped: int) -
     return call + _if_set(free, [_abc(_CALL, free, 4, 1), _abx(_JMP, 0, _NO_JUMP + skipped)])
 
 
+@versioned
+def _removal_if_nil(_version: int, register: int, removal_guard: Callable[[], list[int]]) -> list[int]:
+    """Return the guard of a ``SETTABLE`` whose value is in a register. It also takes ``false`` for a removal."""
+    guard = removal_guard()
+    return [_abc(_TEST, register, 0, 1), _abx(_JMP, 0, _NO_JUMP + len(guard)), *guard]
+
+
+def stored_constant(value: bytes | float) -> bytes:
+    """Return a constant in the format of ``string.dump``."""
+    if isinstance(value, bytes):
+        return b"\x04%b%b\0" % (_SIZE.pack(len(value) + 1), value)
+    return b"\x03" + _DOUBLE.pack(value)
+
+
 def _target(pc: int, word: int) -> int:
     return pc + 1 + (word >> 14) - _NO_JUMP
 
 
 class _Function:
     """One function prototype, parsed from ``dump`` between ``start`` and ``end``."""
+
+    rewritten: ClassVar = frozenset({_GETTABLE, _SETTABLE, _CONCAT, _LT, _LE})
+    """The instructions whose guards depend on the types of their operands."""
 
     def __init__(self, dump: bytes, start: int) -> None:
         at = start + 8 + _SIZE.unpack_from(dump, start)[0] + 12
@@ -156,12 +174,12 @@ class _Function:
         at += 4
         self._children: list[_Function] = []
         for _ in range(count):
-            self._children.append(_Function(dump, at))
+            self._children.append(type(self)(dump, at))
             at = self._children[-1].end
         (count,) = _INT.unpack_from(dump, at)
         self._lines: list[int] = list(struct.unpack_from(f"<{count}i", dump, at + 4))
         self.end: int = self._read_names(dump, at + 4 + 4 * count)
-        self._added: dict[bytes, int] = {}
+        self._added: dict[bytes | float, int] = {}
         self._captured: set[int] = set()
         self._ops = self._opcodes()
 
@@ -169,11 +187,14 @@ class _Function:
         (count,) = _INT.unpack_from(dump, at)
         start = at = at + 4
         self._constant_types: list[int] = []
+        self._numbers: dict[int, float] = {}
         self._nil: int | None = None
         """The operand that refers to the constant ``nil``."""
         for _ in range(count):
             if dump[at] == 0:
                 self._nil = _CONSTANT + len(self._constant_types)
+            if dump[at] == 3:
+                (self._numbers[len(self._constant_types)],) = _DOUBLE.unpack_from(dump, at + 1)
             if dump[at] == 4:
                 (size,) = _SIZE.unpack_from(dump, at + 1)
                 self._constant_types.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
@@ -214,8 +235,8 @@ class _Function:
         return ops
 
     # ------------------------------------------------------------ guards
-    def _constant(self, name: bytes) -> int:
-        return self._added.setdefault(name, len(self._constant_types) + len(self._added))
+    def _constant(self, value: bytes | float) -> int:
+        return self._added.setdefault(value, len(self._constant_types) + len(self._added))
 
     def _global(self, register: int, name: bytes) -> int:
         return _abx(_GETGLOBAL, register, self._constant(name))
@@ -275,7 +296,8 @@ class _Function:
         plain = [*code[start:pc], _abc(_CALL, callee, code[pc] >> 23), _abc(_RETURN, callee, 0)]
         return start, [self._global(free, b"(library)"), _abc(_GETTABLE, free, free, callee), *_if_set(free, plain)]
 
-    def _operand_guard(self, version: int, op: int, word: int, known: dict[int, int]) -> list[int]:
+    def _operand_guard(self, version: int, pc: int, known: dict[int, int]) -> list[int]:
+        op, word = self._ops[pc], self._code[pc]
         free, a, b, c = self._registers, word >> 6 & 255, word >> 23, word >> 14 & 511
         if op == _CONCAT:
             operands = [number for number in range(b, c + 1) if known.get(number) != _SHORT_STRING]
@@ -283,9 +305,11 @@ class _Function:
         if op == _SETTABLE:
             if b >= _CONSTANT:
                 return []
-            removes = c == self._nil
-            call = _store_object_key(version, free, self._load(free + 3, c), 1 + _REMOVAL_WORDS * removes)
-            return ([] if b in known else self._key_guard(a, b, call)) + (self._removal_guard(a) if removes else [])
+            removal = self._removal_guard(a) if c == self._nil else []
+            if c < _CONSTANT and c not in known:
+                removal = _removal_if_nil(version, c, partial(self._removal_guard, a))
+            call = _store_object_key(version, free, self._load(free + 3, c), 1 + len(removal))
+            return ([] if b in known else self._key_guard(a, b, call)) + removal
         if op == _GETTABLE:
             return [] if c >= _CONSTANT or c in known else _read_guard(version, free, self._global, a, b, c)
         return [] if self._operand_type(b, known) or self._operand_type(c, known) else self._compare_guard(b, c)
@@ -304,14 +328,18 @@ class _Function:
             return _NUMBER if both else _OTHER
         return _NUMBER if op == _LEN else _OTHER
 
+    def _assignments(self, register: int, start: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the opcode and word of each instruction in a range that writes the register of a local variable."""
+        for op, word in zip(self._ops[start:end], self._code[start:end], strict=True):
+            a = word >> 6 & 255
+            if op not in _KEEP_A and a <= register <= (word >> 23 if op == _LOADNIL else a):
+                yield op, word
+
     def _is_assigned(self, register: int, start: int, end: int) -> bool:
-        return register in self._captured or any(
-            op not in _KEEP_A and word >> 6 & 255 <= register <= (word >> 23 if op == _LOADNIL else word >> 6 & 255)
-            for op, word in zip(self._ops[start:end], self._code[start:end], strict=True)
-        )
+        return register in self._captured or any(self._assignments(register, start, end))
 
     def _operand_guards(self, version: int) -> dict[int, list[int]]:
-        """Return the runtime checks to insert before the instructions in _NEED_OPERAND_TYPES, by position.
+        """Return the runtime checks to insert before the instructions in ``rewritten``, by position.
 
         A check is omitted if the inferred operand types make it unnecessary. Register types are tracked within each
         basic block. Only the variable of a numeric loop keeps its type across blocks.
@@ -325,8 +353,8 @@ class _Function:
             if pc in targets:
                 loops.pop(pc, None)
                 known = dict.fromkeys(loops.values(), _NUMBER)
-            if op in _NEED_OPERAND_TYPES:
-                guards[pc] = self._operand_guard(version, op, word, known)
+            if op in self.rewritten:
+                guards[pc] = self._operand_guard(version, pc, known)
             a = word >> 6 & 255
             if op in _SET_ONLY_A:
                 kind = self._result_type(op, word, known)
@@ -343,7 +371,7 @@ class _Function:
     # ------------------------------------------------------------ output
     def _insert_guards(self, version: int) -> None:
         code, ops = self._code, self._ops
-        guards = {} if _NEED_OPERAND_TYPES.isdisjoint(ops) else self._operand_guards(version)
+        guards = {} if self.rewritten.isdisjoint(ops) else self._operand_guards(version)
         for pc, op in enumerate(ops):
             if op == _TAILCALL:
                 start, guard = self._tail_call_guard(pc)
@@ -374,15 +402,14 @@ class _Function:
 
     def guarded(self, version: int) -> bytes:
         """Return this function's bytecode with the runtime checks inserted, in the format of ``string.dump``."""
-        if not _GUARDED.isdisjoint(self._ops):
-            self._insert_guards(version)
+        self._insert_guards(version)
         return b"".join(
             [
                 self._head,
                 struct.pack(f"<Bi{len(self._code)}I", self._registers, len(self._code), *self._code),
                 _INT.pack(len(self._constant_types) + len(self._added)),
                 self._constants,
-                *[b"\x04%b%b\0" % (_SIZE.pack(len(name) + 1), name) for name in self._added],
+                *map(stored_constant, self._added),
                 _INT.pack(len(self._children)),
                 *[child.guarded(version) for child in self._children],
                 struct.pack(f"<i{len(self._lines)}ii", len(self._lines), *self._lines, len(self._locals)),

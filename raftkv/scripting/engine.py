@@ -27,7 +27,8 @@ from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
-from raftkv.scripting.bytecode import instrument
+from raftkv.scripting.arithmetic import instrument, without_folding
+from raftkv.scripting.c_library import evaluate, format_unsigned, use_c_locale
 from raftkv.scripting.program import (
     CACHED_CODE_BYTES_MAX,
     SEED,
@@ -171,6 +172,7 @@ def _no_attributes(_value: object, _name: object, _setting: object = None) -> st
 
 def new_lua() -> Any:
     """Return a Lua state from which Python cannot be reached."""
+    use_c_locale()
     return LuaRuntime(
         encoding=None,
         register_eval=False,
@@ -359,6 +361,9 @@ class Engine:
             b"refused": lambda text: self.on_refusal(RefusedError(text.decode())),
             b"hold_heap": self._hold_heap,
             b"fits": self._fits,
+            b"without_folding": without_folding,
+            b"evaluate": partial(self._call_guarded, evaluate),
+            b"format_unsigned": partial(self._call_guarded, format_unsigned),
         }
 
     def _new_state(self, *, private: bool) -> State:

@@ -153,6 +153,8 @@ def _format_number(value: Any) -> bytes:
 # ------------------------------------------------------------------ out of Lua
 _ARRAY, _STATUS, _FAILURE, _DOUBLE, _MAP, _SET, _BOOLEAN, _BIG, _VERBATIM = range(1, 10)
 _INT64: Final = 1 << 63
+_INT64_MAX: Final = _INT64 - 1
+"""This is not a double, but on ARM lupa converts 2**63 to it."""
 _LINE_BREAKS: Final = bytes.maketrans(b"\r\n", b"  ")
 _SHORT_TEXT_BYTES: Final = 64
 _KEY_TYPES: Final = frozenset({bytes, int, str})
@@ -160,7 +162,7 @@ _KEY_TYPES: Final = frozenset({bytes, int, str})
 
 def to_integer(value: float) -> int:
     """Convert a Lua number to an integer reply, as Redis does."""
-    return int(value) if math.isfinite(value) and -_INT64 <= value < _INT64 else -_INT64
+    return int(value) if math.isfinite(value) and -_INT64 <= value < _INT64_MAX else -_INT64
 
 
 def from_lua(row: Iterator[Any], hold: Hold) -> Reply:
@@ -171,7 +173,7 @@ def from_lua(row: Iterator[Any], hold: Hold) -> Reply:
     """
     value = next(row)
     kind = type(value)
-    if kind is bytes or (kind is int and value < _INT64):
+    if kind is bytes or (kind is int and value < _INT64_MAX):
         return value
     if value is not True:
         return None if value is False else to_integer(value)

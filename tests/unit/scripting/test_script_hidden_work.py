@@ -41,6 +41,16 @@ def is_stopped(reply: object) -> bool:
         "local function f(n) if n > 0 then return n, f(n - 1) end end for i = 1, 60 do f(4000) end",
         "local s = string.rep('1', 10000) for i = 1, 5e4 do tonumber(s) end",
         "local s = string.rep(' ', 10000) .. 1 for i = 1, 5e4 do math.floor(s) end",
+        *[
+            f"{head} local s = string.rep('0', 1e5) for i = 1, 1000 do {use} end"
+            for head in ("", "setmetatable({}, {})")
+            for use in ("local n = s + 0", "local n = -s", "local n = i % s", "local n = s ^ 2", "for j = 1, s do end")
+        ],
+        "local n, s = 0, string.rep('0', 1e5) for i = 1, 1000 do local m = n * 2 n = s end",
+        "local s = string.rep('0', 1e5) for i = 1, 1000 do local n = i > 0 and s or 0 for j = 1, 1 do n = n * 2 end end",
+        MAP + "local none for k in pairs(t) do t[k] = none end for i = 1, 5000 do next(t) end",
+        "local s = string.rep('1', 1e4) for i = 1, 1000 do coroutine.wrap(function() for j = 1, 99 do tonumber(s) end end)() end",
+        "for i = 1, 1e5 do math.exp(i / 1e5) end",
         "local s = string.rep('a', 40) for i = 1, 1e4 do s:find('a*b') end",
         "local s = string.rep('a', 1e5) for i = 1, 200 do s:find('ab', 1, true) end",
     ],
@@ -75,6 +85,8 @@ def test_version_4_still_leaves_sorted_traversals_of_an_emptied_table_uncharged(
         MAP + EMPTIED + "local small = {} for i = 1, 20000 do next(small) end",
         "local t = {} for i = 1, 30000 do t[-i] = i t[-i] = nil next(t) end",
         "local s = string.rep('a', 10000) for i = 1, 5e4 do tonumber(s) end",
+        "local s, n = string.rep('0', 1e5), 0 for i = 1, 2e5 do n = (n + #s * i) % 1000 end",
+        "for i = 1, 2e4 do local n = 2 ^ (i % 60) + i ^ 2 + i ^ 0.5 + 10 ^ (i % 9) end",
     ],
 )
 def test_similar_but_cheap_work_is_not_charged(script: str) -> None:

@@ -1,9 +1,46 @@
 local COMPILER_FACTOR = 16 -- as in commands/scripts/runtime.py
-local compile_unchecked = compile
 
 function compile(code, name)
   core.export(COMPILER_FACTOR * #code)
-  return compile_unchecked(code, name)
+  spend(5000 + #code * 100)
+  core.reserve(#code + #name, #code * 32)
+  return core.compile(code, name, true)
+end
+
+-- ------------------------------------------------------------ arguments that C converts to integers
+local ipairs, integer_arguments, to_int = ipairs, core.integer_arguments, core.to_int
+local PLAIN_SELECTORS = { ["#"] = true }
+for at = -8, 32 do PLAIN_SELECTORS[at] = true end
+
+function G.select(...)
+  if PLAIN_SELECTORS[...] then return select(...) end
+  return select(integer_arguments(1, 1, ...))
+end
+
+function G.unpack(...)
+  local list, first, last = ...
+  if type(list) ~= "table" then return unpack(...) end
+  if not (first or last) then
+    if #list > 16 and #list < 8000 then spend(#list) end
+    return unpack(...)
+  end
+  local from, to = first == nil and 1 or to_int(first), last == nil and #list or to_int(last)
+  if not (from and to) then return unpack(...) end
+  if to - from >= 8000 then fail("too many results to unpack") end -- Lua's own count could overflow
+  if to - from > 16 then spend(to - from) end
+  return unpack(list, from, to)
+end
+
+local next_item_in_c = ipairs({})
+
+local function next_item(...) return next_item_in_c(integer_arguments(2, 2, ...)) end
+
+core.environment["(ipairs)"], core.environment["(ipairs in C)"] = next_item, next_item_in_c
+core.environment["(library)"][next_item] = true
+
+function G.ipairs(...)
+  local _, list = ipairs(...)
+  return next_item, list, 0
 end
 
 -- ------------------------------------------------------------ objects as keys

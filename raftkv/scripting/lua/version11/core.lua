@@ -20,4 +20,65 @@ function core.export(bytes)
   end
 end
 
+-- ------------------------------------------------------------ arithmetic
+-- These serve the instructions that arithmetic.py inserts. standard.lua has the rest.
+local CONVERSION_STEPS, BYTES_PER_STEP = 12, 3 -- as in sampling.lua
+
+environment["(nan)"] = tonumber("-nan")
+
+environment["(numeral)"] = function(value)
+  if type(value) == "string" then spend(CONVERSION_STEPS + #value / BYTES_PER_STEP) end
+end
+
+function core.compile(code, name, is_nested)
+  if sub(code, 1, 1) == "\27" then return nil, "bytecode is not accepted" end
+  local plain, message = loadstring(code, name)
+  if not plain then return nil, message end
+  local dump = string.dump(plain)
+  local unfolded = host.without_folding(code, dump)
+  if unfolded then
+    plain = loadstring(unfolded, name)
+    dump = plain and string.dump(plain)
+  end
+  local guarded = dump and host.instrument(dump, is_nested)
+  guarded = guarded and loadstring(guarded)
+  if not guarded then return nil, "function or expression too complex" end
+  return setfenv(guarded, environment)
+end
+
+-- ------------------------------------------------------------ conversions to integers
+-- C does not define the conversion of a number beyond 64 bits. x86-64 gives -2^63, which ARM does only for negative ones.
+
+-- Returns an argument for a C function that converts it to an integer.
+local function integer_argument(value)
+  local number = tonumber(value)
+  return number and not (number < 2 ^ 63) and -2 ^ 63 or value
+end
+
+local function converted(first, last, value, ...)
+  if first <= 1 then value = integer_argument(value) end
+  if last == 1 or select("#", ...) == 0 then return value, ... end
+  return value, converted(first - 1, last - 1, ...)
+end
+
+-- Returns the arguments of a C function that converts those from `first` to `last` to integers.
+function core.integer_arguments(first, last, ...)
+  if select("#", ...) > 0 then return converted(first, last, ...) end
+end
+
+core.integer_argument = integer_argument
+
+-- ------------------------------------------------------------ coroutines
+-- The first tick comes after a varying number of instructions, so that sampling.lua also sees short coroutines.
+local function first_tick()
+  spent = spent - INTERVAL
+  sethook(tick, "", INTERVAL)
+  return tick()
+end
+
+function core.arm_coroutine(thread)
+  spend(INTERVAL)
+  sethook(thread, first_tick, "", 1 + (spent - spent % 1) * 0.618 % 1 * INTERVAL)
+end
+
 return core
