@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple, Self
@@ -24,6 +25,7 @@ from weakref import WeakSet
 
 from persistence.directory import write_file
 from persistence.files import OsFiles
+from raftkv.platform.files import sync_mapping
 
 FILE_NAME: Final = "apply-progress"
 VERSION: Final = 1
@@ -78,7 +80,7 @@ class ApplyProgress:
             write_file(directory, FILE_NAME, EMPTY, OsFiles())
         with path.open("r+b") as file:
             mapped = mmap.mmap(file.fileno(), len(EMPTY))
-        progress = cls(mapped, mapped.flush)
+        progress = cls(mapped, partial(sync_mapping, mapped, path))
         _OPEN.add(progress)
         return progress
 

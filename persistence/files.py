@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
+from raftkv.platform.files import allocate, sync_all, sync_data, write_at
+
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 IOV_BUFFERS_MAX = 1024
@@ -29,7 +31,6 @@ ZERO_REST_RATIO = 3
 """Preallocation sleeps this many times as long as the last slice took, to leave the disk free for log syncs."""
 ZERO_REST_S_MAX = 0.2
 _ZEROS = bytes(ZERO_SLICE_BYTES)
-_DSYNC: int = getattr(os, "RWF_DSYNC", 0)
 
 
 def join(directory: str, name: str) -> str:
@@ -179,19 +180,18 @@ class OsFile:
         self.pwrite([data], self.size())
 
     def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
-        # Writing and syncing in one system call also releases the GIL once instead of twice.
-        if sync and _DSYNC and len(buffers) <= IOV_BUFFERS_MAX:
-            self._pwritev(buffers, offset, _DSYNC)
+        if len(buffers) <= IOV_BUFFERS_MAX:
+            self._write(buffers, offset, sync=sync)
             return
         for start in range(0, len(buffers), IOV_BUFFERS_MAX):
-            offset = self._pwritev(buffers[start : start + IOV_BUFFERS_MAX], offset, 0)
+            offset = self._write(buffers[start : start + IOV_BUFFERS_MAX], offset)
         if sync:
-            os.fdatasync(self._fd)
+            sync_data(self._fd)
 
-    def _pwritev(self, buffers: Sequence[Buffer], offset: int, flags: int) -> int:
+    def _write(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> int:
         remaining = sum(map(len, buffers))
         while True:
-            written = os.pwritev(self._fd, buffers, offset, flags)
+            written = write_at(self._fd, buffers, offset, sync=sync)
             offset += written
             remaining -= written
             if not remaining:
@@ -219,41 +219,26 @@ class OsFile:
         os.ftruncate(self._fd, size)
 
     def fdatasync(self) -> None:
-        os.fdatasync(self._fd)
+        sync_data(self._fd)
 
     def preallocate(self, size: int, cancelled: Callable[[], bool]) -> bool:
         # fallocate claims the blocks (and finds a full disk) at once, but leaves them "unwritten": the first
         # sync of each would have to change metadata. Real zeros make later syncs pure data writes.
-        self._allocate(size)
+        allocate(self._fd, size)
         for offset in range(0, size, ZERO_SLICE_BYTES):
             if cancelled():
                 return False
             started = time.monotonic()
-            self._pwritev([_ZEROS[: size - offset]], offset, 0)
-            os.fdatasync(self._fd)
+            self._write([_ZEROS[: size - offset]], offset)
+            sync_data(self._fd)
             if offset + ZERO_SLICE_BYTES < size:
                 time.sleep(min(ZERO_REST_S_MAX, ZERO_REST_RATIO * (time.monotonic() - started)))
         return True
 
     def claim(self, size: int) -> None:
-        if not self._allocate(size):
+        if not allocate(self._fd, size):
             for offset in range(0, size, ZERO_SLICE_BYTES):
-                self._pwritev([_ZEROS[: size - offset]], offset, 0)
-
-    def _allocate(self, size: int) -> bool:
-        """Allocate blocks with posix_fallocate, and return False if that is unsupported.
-
-        glibc emulates the call by writing. musl does not, and macOS lacks the call.
-        """
-        try:
-            os.posix_fallocate(self._fd, 0, size)
-        except AttributeError:
-            return False
-        except OSError as error:
-            if error.errno not in {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}:
-                raise
-            return False
-        return True
+                self._write([_ZEROS[: size - offset]], offset)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -361,7 +346,7 @@ class OsFiles:
     def fsync_dir(self, path: str) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            sync_all(fd)
         finally:
             os.close(fd)
 

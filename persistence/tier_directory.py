@@ -19,6 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from raftkv.platform.files import sync_all
+
 MARKER: Final = "raftkv-tier"
 ENGINE_FILES: Final = "rocksdb"
 TEMPORARY_PREFIX: Final = f"{MARKER}-"
@@ -85,7 +87,7 @@ class TierDirectory:
     def _sync(self) -> None:
         directory = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(directory)
+            sync_all(directory)
         finally:
             os.close(directory)
 

@@ -19,7 +19,13 @@ from chaos.disk import Call
 ROOT: Final = Path(__file__).resolve().parents[2]
 PRODUCT: Final = ("persistence", "raftkv")
 FILES_IMPLEMENTATIONS: Final = frozenset(
-    {"persistence/files.py", "persistence/overlay.py", "persistence/storage.py", "raftkv/server/telemetry/timing.py"}
+    {
+        "raftkv/platform/files.py",
+        "persistence/files.py",
+        "persistence/overlay.py",
+        "persistence/storage.py",
+        "raftkv/server/telemetry/timing.py",
+    }
 )
 """The implementations of the Files interface."""
 EXEMPT: Final = frozenset({"raftkv/server/access/audit_log.py", "raftkv/server/client_state/spool.py"})

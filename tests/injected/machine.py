@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import errno
+import os
 import sys
 from importlib.util import find_spec
 
@@ -13,6 +15,18 @@ def hide_packages(*names):
         assert name not in sys.modules, f"{name} has already been imported"
         assert find_spec(name), f"{name} is not installed"
         sys.modules[name] = None
+
+
+def lack_pwritev2():
+    """Reject the flags of a write, as glibc does under QEMU's user emulation."""
+    real = os.pwritev
+
+    def pwritev(descriptor, buffers, offset, flags=0):
+        if flags:
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+        return real(descriptor, buffers, offset)
+
+    os.pwritev = pwritev
 
 
 def activate_power_shim():

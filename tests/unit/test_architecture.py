@@ -22,6 +22,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 PYTHON_ROOTS: Final = ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples", "release")
 
 MAY_IMPORT: Final = {
+    "raftkv.platform": "",
     "raftkv.errors": "",
     "raftkv.versions": "",
     "raftkv.revision": "",
@@ -284,6 +285,7 @@ def layers(source: Source) -> Iterator[str]:
             "rules",
             "serialization",
             "health",
+            "platform",
         }:
             allowed = ", ".join(MAY_IMPORT[layer].split()) or "nothing of raftkv"
             yield f"{source.path}:{line}: {layer} imports {name}; imports point down, it may import {allowed}"
@@ -315,7 +317,7 @@ def purity(source: Source) -> Iterator[str]:
         return
     for line, name in imports(source):
         top = name.split(".")[0]
-        if top in IMPURE_MODULES or (top == "random" and name != "random.Random"):
+        if top in IMPURE_MODULES or within(name, "raftkv.platform") or (top == "random" and name != "random.Random"):
             yield f"{source.path}:{line}: a pure layer imports {name}; time, randomness and I/O are passed in"
 
 
@@ -550,6 +552,7 @@ INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (owners, "raftkv/server/x.py", "from chaos import disk", "chaos.disk is imported in"),
     (owners, "chaos/x.py", "from raftkv.cli import app", "raftkv.cli.app is imported in"),
     (purity, "raftkv/commands/x.py", "import time", "imports time"),
+    (purity, "raftkv/store/x.py", "from raftkv.platform import files", "imports raftkv.platform.files"),
     (purity, "raftkv/machine/x.py", "from random import randrange", "imports random.randrange"),
     (paths, "raftkv/x.py", "x = '/ro" + "ot/data'", "x.py:1: a path of one machine"),
     (version_numbers, "raftkv/commands/x.py", "new = ctx.version >= V10", "ask for a named capability"),

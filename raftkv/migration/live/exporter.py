@@ -27,6 +27,7 @@ from raftkv.migration.live.importer import BATCH_BYTES, BATCH_COMMANDS, Counts, 
 from raftkv.migration.live.redis_cluster import view_from
 from raftkv.migration.live.remote import Remote
 from raftkv.migration.live.sync_reader import SyncReader
+from raftkv.platform.files import sync_all
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.rdb.joining import join
 from raftkv.store.rdb.reader import Library, Skipped
@@ -143,13 +144,13 @@ def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
         try:
             size = _fetch(node, file)
-            os.fsync(file.fileno())
+            sync_all(file.fileno())
             Path(file.name).replace(path)
         finally:
             Path(file.name).unlink(missing_ok=True)
     directory = os.open(path.parent, os.O_RDONLY)
     try:
-        os.fsync(directory)
+        sync_all(directory)
     finally:
         os.close(directory)
     unloadable = _report(_unloadable(ImportSource((path,))))

@@ -19,6 +19,7 @@ from typing import Any, Final, Literal, TypeAlias
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.offline.entries import argument_text, quoted, time_text
+from raftkv.platform.files import sync_data
 from raftkv.server.client_state import Client
 from raftkv.server.telemetry import logs, redacted
 from raftkv.util.clock import Clock
@@ -185,7 +186,7 @@ class AuditLog:
                 file.write(b"\n" * torn + line)
                 if category == "changes":
                     file.flush()
-                    os.fdatasync(file.fileno())
+                    sync_data(file.fileno())
             if size >= FILE_BYTES:
                 newer.replace(older)
         except OSError as error:

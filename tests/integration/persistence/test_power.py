@@ -18,6 +18,7 @@ from chaos.patches import Patch
 from chaos.power import Power
 from raftkv.errors import RaftKVError
 from tests.injected import bugs
+from tests.injected.machine import lack_pwritev2
 from tests.integration.load_checks import both_paces, check_load, describe
 
 PAD_BYTES = 100_000
@@ -62,6 +63,16 @@ def test_power_of_all_nodes_at_once(powered, load_on):
     fill(cluster, Random(1))
     outage(cluster, powers, load)
     print(f"\n{describe(check_load(cluster, load))}")
+
+
+def test_writes_survive_where_the_system_lacks_pwritev2(powered, load_on):
+    cluster, powers = powered(3)
+    cluster.patches = dict.fromkeys(range(3), Patch.of(lack_pwritev2))
+    cluster.start_all()
+    cluster.wait_ready()
+    load = load_on(cluster)
+    outage(cluster, powers, load)
+    assert not violations(cluster, load)
 
 
 def test_a_power_cut_without_fsync_loses_acknowledged_writes(powered, load_on):
