@@ -79,6 +79,7 @@ nav:
       - reference/compatibility.md
       - reference/feature-support.md
       - reference/limits.md
+      - reference/operating-systems.md
       - reference/data-types.md
       - reference/search.md
       - reference/search-indexes.md

@@ -22,6 +22,7 @@ from typing import Final
 
 from persistence.exhaustion import exhausted
 from persistence.tier import RocksEngine
+from raftkv.platform.sockets import NO_SIGPIPE, send_without_waiting
 
 _DAMAGE_REPORT: Final = 2**64 - 1
 """Sent in place of an id by a child that found a record not to match its digest."""
@@ -73,7 +74,7 @@ def _answer(connection: socket.socket, engine: RocksEngine, on_failure: Callable
             return
         message = b"".join([array("I", [len(records), *map(len, records)]), *records])
         del records
-        connection.sendall(message, socket.MSG_NOSIGNAL)
+        connection.sendall(message, NO_SIGPIPE)
 
 
 def _receive(connection: socket.socket, size: int) -> bytes:
@@ -130,7 +131,7 @@ class ChannelEngine:
         rest = memoryview(array("Q", ids).tobytes())
         while rest:
             try:
-                rest = rest[self.connection.send(rest, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL) :]
+                rest = rest[send_without_waiting(self.connection, rest) :]
             except BlockingIOError:  # the parent may itself be waiting to send
                 self._receive_records()
 

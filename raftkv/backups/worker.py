@@ -38,8 +38,8 @@ from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
 from raftkv.offline.repository import LOG
+from raftkv.platform.processes import die_first_without_memory, die_with
 from raftkv.util.clock import SystemClock
-from raftkv.util.forked import die_first_without_memory, die_with
 
 
 class Service:

@@ -55,6 +55,10 @@ def main() -> None:
 
 
 def _run(args: list[str]) -> None:
+    try:
+        import raftkv.platform  # noqa: F401 -- it refuses Windows, before a command imports what only Unix has
+    except ImportError as error:
+        raise ConfigError(error.msg) from None
     if args[:1] == ["server"]:
         given = server.parse_flags(args[1:])
         if given is not None:

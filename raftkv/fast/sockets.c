@@ -6,6 +6,10 @@
 #include <structmember.h>
 #include <sys/socket.h>
 
+#ifndef MSG_NOSIGNAL /* older versions of macOS; Python ignores SIGPIPE */
+#define MSG_NOSIGNAL 0
+#endif
+
 enum {
     ARENA_BYTES = 256 * 1024, /* bytes received before they are turned into objects */
     RECEIVE_MIN = 16 * 1024,  /* the least free space with which a socket is read */
@@ -300,7 +304,7 @@ static int classify_arrival(Classifier *all, const Arrival *arrival, const char 
     return sorted;
 }
 
-/* Convert epoll events to an array that the caller must free. Return NULL with an exception if they are malformed. */
+/* Convert poll events to an array that the caller must free. Return NULL with an exception if they are malformed. */
 static Arrival *arrivals_of(PyObject *events)
 {
     Py_ssize_t count = PyList_GET_SIZE(events);

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
 import socket
@@ -16,9 +15,10 @@ from typing import Any, Final
 
 from raftkv.admin.children import PYTHON, search_path
 from raftkv.errors import RaftKVError
+from raftkv.local import messages
 from raftkv.local.plan import Plan
+from raftkv.platform.files import anonymous_file
 
-MESSAGE_BYTES_MAX: Final = 1 << 16
 LOG_TAIL_BYTES: Final = 4096
 _OWN_MODULES: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[2])
 """The node searches these first, because the application may have a ``persistence.py`` or ``secrets.py`` of its own."""
@@ -32,9 +32,9 @@ class Launcher:
         self._owner = os.getpid()
         self._temporary: str | None = None
         with ExitStack() as stack:
-            self._log = os.memfd_create("raftkv-log")
+            self._log = anonymous_file("raftkv-log")
             stack.callback(os.close, self._log)
-            self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            self._socket, theirs = socket.socketpair()
             stack.enter_context(self._socket)
             with theirs:
                 for end in (self._socket, theirs):
@@ -77,7 +77,8 @@ class Launcher:
             return
         self.closed = True
         with self._descriptors:
-            self._socket.shutdown(socket.SHUT_RDWR)
+            with suppress(OSError):  # macOS refuses if the supervisor is gone
+                self._socket.shutdown(socket.SHUT_RDWR)
             self._supervisor.terminate()  # it may still be importing, and not yet read the socket
             self._supervisor.wait()
             if self._temporary:  # still there only if the supervisor was killed
@@ -106,7 +107,7 @@ class Launcher:
         """Send a message, whose reply the block reads. A reply left unread would be mistaken for the next one."""
         try:
             with suppress(ConnectionError):  # reading the reply reports it
-                self._socket.send(json.dumps(message, default=os.fspath).encode(), socket.MSG_NOSIGNAL)
+                messages.send(self._socket, message)
             yield
         except BaseException:
             self.close()
@@ -115,8 +116,8 @@ class Launcher:
     def _receive(self) -> str | None:
         """Read a reply, and return its error with the end of the node's log."""
         reply = None
-        with suppress(ConnectionError):
-            reply = json.loads(self._socket.recv(MESSAGE_BYTES_MAX) or b"null")
+        with suppress(ConnectionError, EOFError):
+            reply = messages.receive(self._socket)
         error = reply["error"] if reply else "lost its supervisor process"
         if error:
             tail = os.pread(self._log, LOG_TAIL_BYTES, max(0, os.fstat(self._log).st_size - LOG_TAIL_BYTES))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
@@ -14,9 +13,10 @@ from typing import Any, Final
 from raftkv.admin.topology import LOOPBACK
 from raftkv.config import SETTINGS, Settings, load_keywords
 from raftkv.errors import ConfigError
+from raftkv.platform.files import memory_directory
+from raftkv.platform.sockets import reserve_ports
 from raftkv.util.setting_types import FilePath, Location
 
-MEMORY_DIRECTORY: Final = "/dev/shm"  # noqa: S108 -- only the parent of a private directory
 DEFAULTS: Final = {
     **dict.fromkeys(("listen", "peer_listen", "http_listen"), True),
     "election_timeout_ms": 50,  # a lone node waits this long before it elects itself
@@ -71,15 +71,17 @@ def make_plan(
     given = {name: value for name, value in given.items() if value is not None}
     keywords: dict[str, Any] = dict(DEFAULTS)
     if data_dir is None:
-        temporary_in = MEMORY_DIRECTORY if in_memory else _temporary_directory()
+        temporary_in = _memory_directory() if in_memory else _temporary_directory()
         # A placeholder, so that other paths are not checked against the default data_dir, which is relative.
         keywords |= {**TEMPORARY_DEFAULTS, "data_dir": f"{temporary_in}/raftkv-XXXXXXXX"}
     elif in_memory:
         raise ConfigError("in_memory and data_dir are both given; keep one of them")
     else:
         temporary_in, keywords["data_dir"] = None, os.fspath(data_dir)
-    for name, value in (keywords | given).items():
-        keywords[name] = _reserve_address(ports) if name.endswith("listen") and value is True else value
+    keywords |= given
+    wanted = [name for name, value in keywords.items() if name.endswith("listen") and value is True]
+    for name, port in zip(wanted, reserve_ports(ports, LOOPBACK, len(wanted)), strict=True):
+        keywords[name] = f"{LOOPBACK}:{port}"
     cwd = _working_directory(keywords)
     defaulted = keywords.keys() - given.keys() - (set() if data_dir is None else {"data_dir"})
     settings = load_keywords(keywords, defaulted=defaulted)
@@ -87,6 +89,12 @@ def make_plan(
     if options.get("db") in settings.databases:  # other clients need its number in the URL
         options["db"] = settings.databases[options["db"]]
     return Plan(keywords, cwd, temporary_in, {"nodes": [settings.advertise], **options}, start_timeout_s)
+
+
+def _memory_directory() -> str:
+    if (directory := memory_directory()) is None:
+        raise ConfigError("in_memory needs /dev/shm, which this system lacks; omit it to use a temporary directory")
+    return directory
 
 
 def _temporary_directory() -> str:
@@ -113,17 +121,6 @@ def _working_directory(keywords: Mapping[str, Any]) -> Path:
                 "give an absolute path, or change to a directory that exists"
             )
     return Path("/")
-
-
-def _reserve_address(ports: ExitStack) -> str:
-    """Return a free loopback address, which stays reserved while its socket is bound.
-
-    The node can still listen there, because both sockets set SO_REUSEADDR and this one never listens.
-    """
-    holder = ports.enter_context(socket.socket())
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind((LOOPBACK, 0))
-    return f"{LOOPBACK}:{holder.getsockname()[1]}"
 
 
 def _credentials(settings: Settings) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The process that forks embedded nodes, one at a time, and removes what they leave behind.
 
 It imports the server once, which takes most of a node's startup time. Its standard input is a socket to the owner, on
-which each datagram is a JSON object:
+which they exchange these :mod:`messages <raftkv.local.messages>`:
 
 1. The owner sends ``keywords``, ``temporary_in``, ``cwd`` and ``timeout_s``.
 2. The supervisor replies with ``error`` and ``temporary``, once the node serves or has failed.
@@ -14,7 +14,6 @@ If the socket closes, the owner dies or SIGTERM arrives, the supervisor stops th
 from __future__ import annotations
 
 import gc
-import json
 import os
 import select
 import shutil
@@ -30,11 +29,12 @@ from typing import Any, Final, NoReturn
 from raftkv.admin import probe
 from raftkv.config import Settings, load_keywords
 from raftkv.errors import RaftKVError
+from raftkv.local import messages
+from raftkv.platform.processes import die_with
 from raftkv.server import start
 from raftkv.util import forked
 from raftkv.util.setting_types import split_address
 
-MESSAGE_BYTES_MAX: Final = 1 << 16
 NODE_POLL_S: Final = 0.005
 OWNER_POLL_S: Final = 0.25
 STOP_GRACE_S: Final = 10.0
@@ -48,7 +48,11 @@ class Owner:
     def __init__(self) -> None:
         self.socket = socket.socket(fileno=sys.stdin.fileno())
         self._pid = os.getppid()
-        signal.signal(signal.SIGTERM, lambda *_: self.socket.shutdown(socket.SHUT_RD))
+        signal.signal(signal.SIGTERM, self._stop_reading)
+
+    def _stop_reading(self, *_: object) -> None:
+        with suppress(OSError):  # macOS refuses if the owner has closed its end
+            self.socket.shutdown(socket.SHUT_RD)
 
     def has_news(self, within_s: float) -> bool:
         """Return whether the owner has sent a message or is gone. Its forked children may keep the socket open."""
@@ -58,12 +62,12 @@ class Owner:
         """Wait for the next message. Raises EOFError if there will be none."""
         while not self.has_news(OWNER_POLL_S):
             pass
-        if os.getppid() != self._pid or not (message := self.socket.recv(MESSAGE_BYTES_MAX)):
+        if os.getppid() != self._pid:
             raise EOFError
-        return dict(json.loads(message))
+        return messages.receive(self.socket)
 
     def send(self, **message: str | None) -> None:
-        self.socket.send(json.dumps(message).encode())
+        messages.send(self.socket, message)
 
 
 class NodeProcess:
@@ -74,32 +78,39 @@ class NodeProcess:
         self._pid = os.fork()
         if self._pid == 0:
             _run_node(parent, settings)
-        os.setpgid(self._pid, self._pid)
+        self._status: int | None = None
+        with suppress(ProcessLookupError):  # macOS does not find a child that has already exited
+            os.setpgid(self._pid, self._pid)
 
     def how_it_ended(self) -> str | None:
-        """Describe the node's exit, or return None if it runs. It is not reaped, so its process id stays reserved."""
-        result = os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        if result is None:
+        """Describe the node's exit, or return None if it runs.
+
+        An exit frees the process id, so :meth:`stop` must follow at once.
+        """
+        if self._status is None:
+            self._status = forked.exit_status(self._pid)
+        if self._status is None:
             return None
-        return (
-            f"{'exited with status' if result.si_code == os.CLD_EXITED else 'was ended by signal'} {result.si_status}"
-        )
+        return f"exited with status {self._status}" if self._status >= 0 else f"was ended by signal {-self._status}"
 
     def stop(self, grace_s: float) -> None:
         """Give the node ``grace_s`` to shut down, and then kill whatever is left of its group."""
         deadline = time.monotonic() + grace_s
-        os.kill(self._pid, signal.SIGTERM)
+        if not self.how_it_ended():
+            os.kill(self._pid, signal.SIGTERM)
         while time.monotonic() < deadline and not self.how_it_ended():
             time.sleep(NODE_POLL_S)
-        os.killpg(self._pid, signal.SIGKILL)
-        os.waitpid(self._pid, 0)
+        with suppress(ProcessLookupError, PermissionError):  # the group is empty, or on macOS holds only zombies
+            os.killpg(self._pid, signal.SIGKILL)
+        if self._status is None:
+            os.waitpid(self._pid, 0)
 
 
 def _run_node(parent: int, settings: Settings) -> NoReturn:
     status = EXIT_FAILED
     try:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        forked.die_with(parent)
+        die_with(parent)
         os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())
         status = start.run(settings)
     except RaftKVError as error:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import select
 import signal
 import socket
 import sys
@@ -38,6 +37,7 @@ from raftkv.offline.points import Replay, RestoreTarget
 from raftkv.offline.restorable import restorable
 from raftkv.offline.state import load_snapshot
 from raftkv.offline.tier import bounded_machine, tiered_limit
+from raftkv.platform.sockets import wait_until_closed
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Database
 from raftkv.util import forked
@@ -196,9 +196,7 @@ def _received_frames(file: BinaryIO) -> _Entries:
 
 def _exit_with(parent: socket.socket) -> None:
     """End this process once the node has closed its socket, as it does when it is killed."""
-    hangup = select.poll()
-    hangup.register(parent, 0)
-    hangup.poll()
+    wait_until_closed(parent)
     os.kill(os.getpid(), signal.SIGTERM)
 
 

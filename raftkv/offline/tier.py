@@ -7,20 +7,19 @@ is freed or the process exits. After SIGKILL, the next tool that needs a tier re
 from __future__ import annotations
 
 import os
-import resource
 import signal
 import sys
 import threading
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Final, NoReturn
 
 from persistence import tier as rocks
 from persistence.exhaustion import exhausted
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
+from raftkv.platform.memory import peak_bytes, read_resident_bytes
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.spilling import Spiller
@@ -62,7 +61,7 @@ class TemporaryTier:
     def trim(self, keyspace: Keyspace, memory_settings: Mapping[bytes, bytes]) -> None:
         """Spill the values that exceed the limit. Call this between commands. Raises RaftKVError."""
         _check_memory(self._available)
-        if self._has_engine and _peak_bytes() > (
+        if self._has_engine and peak_bytes() > (
             limit := self._limit(memory_settings)
         ):  # until then, keys need not be measured
             # Stubs do not count, or many keys would leave no room for the values that are in use.
@@ -98,19 +97,11 @@ def within_memory(chunks: Iterable[bytes]) -> Iterator[bytes]:
 def _check_memory(available: int) -> None:
     """Raise RaftKVError if this process is about to exhaust ``available`` bytes."""
     limit = available * FULL_PERCENT // 100
-    if _peak_bytes() > limit and _current_bytes() > limit:  # the peak is cheaper, but may be that of the parent
+    if peak_bytes() > limit and read_resident_bytes() > limit:  # the peak is cheaper, but may be that of the parent
         remedy = "" if rocks.is_available() else ", or install rocksdict so that values can go to temporary files"
         raise RaftKVError(
             f"the data does not fit in the {available >> 20:,} MiB of memory here; use a machine with more{remedy}"
         )
-
-
-def _peak_bytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-
-
-def _current_bytes() -> int:
-    return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
 
 
 class _TemporaryEngine:

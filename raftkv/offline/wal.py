@@ -13,11 +13,11 @@ from persistence.records import ENTRY, FLAG_LZ4, FLAG_VOTED, HARD_STATE, KIND_NA
 from persistence.segment import SUFFIX
 from raftkv.errors import RaftKVError
 from raftkv.offline.entries import explain
+from raftkv.platform.files import lock_holder
 from raftkv.util.paths import is_dir
 
 _LOG: Final = "log"
 _LOCK: Final = "lock"
-_LOCKS: Final = Path("/proc/locks")
 
 
 def log_directory(path: Path) -> Path:
@@ -32,20 +32,6 @@ def log_directory(path: Path) -> Path:
     raise RaftKVError(f"{path}: {what}; specify a node's data directory or its log subdirectory")
 
 
-def lock_holder(data: Path) -> int | None:
-    """Return the pid that holds a data directory's lock according to /proc/locks, or None if none is listed."""
-    try:
-        at = (data / _LOCK).stat()
-        lines = _LOCKS.read_text(encoding="ascii", errors="replace").splitlines()
-    except OSError:
-        return None
-    for line in lines:
-        columns = line.split()
-        if "FLOCK" in columns and columns[-3].endswith(f":{at.st_ino}"):
-            return int(columns[-4]) if columns[-4].isdigit() else None
-    return None
-
-
 def describe_log(path: Path) -> dict[str, Any]:
     """Describe the log's files, its state and any corruption. Raises RaftKVError."""
     directory = log_directory(path)
@@ -56,7 +42,7 @@ def describe_log(path: Path) -> dict[str, Any]:
     state = view.state
     return {
         "directory": str(directory),
-        "in_use_by": lock_holder(directory.parent),
+        "in_use_by": lock_holder(directory.parent / _LOCK),
         "moving": view.moving,
         "first_index": state.first_index if state else None,
         "last_index": state.last_index if state else None,

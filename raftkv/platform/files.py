@@ -6,7 +6,9 @@ import errno
 import fcntl
 import mmap
 import os
+import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +16,7 @@ _MISSING: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP})
 """The errors of a call that the system lacks. A call that fails with one of them has done nothing."""
 _UNSUPPORTED: Final = _MISSING | {errno.EINVAL, errno.ENOTTY}
 """The same for a file system."""
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 -- only the parent of a private directory
 
 _full_sync: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 """macOS's request to flush the drive's cache, in which its ``fsync`` leaves the data."""
@@ -82,3 +85,30 @@ def allocate(fd: int, size: int) -> bool:
             raise
         return False
     return True
+
+
+def memory_directory() -> str | None:
+    """Return a directory whose files are kept in memory, or None if the system has none."""
+    return _SHARED_MEMORY if Path(_SHARED_MEMORY).is_dir() else None
+
+
+def anonymous_file(name: str) -> int:
+    """Return the descriptor of a new file without a path. Where possible, it needs no temporary directory."""
+    with suppress(AttributeError, OSError):
+        return os.memfd_create(name)
+    with tempfile.TemporaryFile(prefix=name) as file:
+        return os.dup(file.fileno())
+
+
+def lock_holder(path: Path) -> int | None:
+    """Return the process that holds an ``flock`` on ``path``, or None if there is none or the system does not tell."""
+    try:
+        inode = path.stat().st_ino
+        lines = Path("/proc/locks").read_text(encoding="ascii", errors="replace").splitlines()
+    except OSError:
+        return None
+    for line in lines:
+        columns = line.split()
+        if "FLOCK" in columns and columns[-3].endswith(f":{inode}"):
+            return int(columns[-4]) if columns[-4].isdigit() else None
+    return None

@@ -19,6 +19,7 @@ from raftkv import __version__, fast
 from raftkv.config import Settings
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.health import most_serious
+from raftkv.platform.processes import thread_cpu_clock
 from raftkv.replicator import Applied
 from raftkv.server.access import AccessControl, BootstrapUsers
 from raftkv.server.client_state import Accounting, ClientRegistry
@@ -58,7 +59,7 @@ from raftkv.server.telemetry import (
     read_process_usage,
 )
 from raftkv.server.tls import NodeTls
-from raftkv.util.clock import Clock, thread_cpu_clock
+from raftkv.util.clock import Clock
 
 if TYPE_CHECKING:
     from raftkv.server.eventual import EventualStorage

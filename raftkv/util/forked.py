@@ -7,25 +7,20 @@ with its parent, and closes every inherited descriptor so that no socket or lock
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import os
 import select
 import signal
 import sys
 from collections.abc import Callable, Collection
-from contextlib import ExitStack, suppress
-from itertools import pairwise
-from pathlib import Path
+from contextlib import ExitStack
 from typing import Final, NamedTuple
 
-PR_SET_PDEATHSIG: Final = 1
-FIRST_INHERITED_FD: Final = 3
+from raftkv.platform.processes import close_inherited, die_first_without_memory, die_with
+
 CHILD_NICENESS: Final = 10
 STATUS_OTHER: Final = 255
 """The exit status of a child that failed with anything but an OSError. An OSError exits with its errno."""
-
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Loan(NamedTuple):
@@ -74,19 +69,6 @@ def failure(status: int) -> OSError | None:
     return OSError(status, os.strerror(status)) if 0 < status < STATUS_OTHER else None
 
 
-def die_with(parent: int) -> None:
-    """Make this forked child exit when the thread that forked it does, in the process ``parent``."""
-    _LIBC.prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-    if os.getppid() != parent:
-        os._exit(1)
-
-
-def die_first_without_memory(child: int | None = None) -> None:
-    """Make the kernel kill a child, by default this process, instead of the node if memory runs out."""
-    with suppress(OSError):
-        Path(f"/proc/{child or 'self'}/oom_score_adj").write_text("1000")
-
-
 def _work_and_exit(
     parent: int, what: str, work: Callable[[], object], keep: Collection[int], loans: list[Loan]
 ) -> None:
@@ -98,7 +80,7 @@ def _work_and_exit(
             signal.signal(number, signal.SIG_DFL)
         die_with(parent)
         die_first_without_memory()
-        _close_inherited({*keep, *(loan.descriptor for loan in loans)})
+        close_inherited({*keep, *(loan.descriptor for loan in loans)})
         for loan in loans:
             loan.enter_child()
         os.nice(CHILD_NICENESS)
@@ -111,21 +93,3 @@ def _work_and_exit(
             os.write(sys.stderr.fileno(), f"{what} failed: {error!r}\n".encode())
     finally:
         os._exit(status)
-
-
-def _close_inherited(keep: Collection[int]) -> None:
-    """Close inherited descriptors except ``keep``.
-
-    Only open descriptors are tried: without the close_range system call, os.closerange tries every number up to the
-    limit, which may be a billion.
-    """
-    try:
-        numbers = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
-    except OSError:
-        for before, after in pairwise([FIRST_INHERITED_FD - 1, *sorted(keep), os.sysconf("SC_OPEN_MAX")]):
-            os.closerange(before + 1, after)
-        return
-    for number in numbers:
-        if number >= FIRST_INHERITED_FD and number not in keep:
-            with suppress(OSError):  # the descriptor that listed the directory is already closed
-                os.close(number)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import pytest
 
 from raftkv import versions
+from tests.injected.systems import LINUX_ONLY, LINUX_PATHS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PYTHON_ROOTS: Final = ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples", "release")
@@ -216,6 +217,16 @@ WORK_METER: Final = re.compile(
 )
 """The signs of a meter or a limit of work outside :mod:`raftkv.work`."""
 
+SYSTEM_SPECIFIC: Final = re.compile(
+    "|".join(rf"{module}\.(?:{names})" for module, names in LINUX_ONLY.items())
+    + r"|os\.(?:fsync|pwritev)|resource\.(?:setrlimit|getrusage)|socket\.SOCK_SEQPACKET|sys\.platform|ctypes(?:\..*)?"
+)
+"""What macOS lacks, and what behaves differently there."""
+KNOW_SYSTEMS: Final = ("raftkv.platform", "raftkv.client", "raftkv.tls.files")
+"""The client, with its TLS files, has its own portable forms, because it also runs on Windows."""
+C_HEADERS: Final = "Python structmember dlfcn errno fenv float inttypes limits math setjmp stdarg stdbool stddef stdint stdio stdlib string sys/mman sys/socket unistd sanitizer/asan_interface"
+"""The system headers that the C extension may include. macOS has them all."""
+
 _MACHINE_ROOTS: Final = ("wo" + "rk", "ro" + "ot", r"home/\w+", "Us" + "ers", "tmp" + "/v")
 MACHINE_PATH: Final = re.compile(rf"(?<![\w./-])/(?:{'|'.join(_MACHINE_ROOTS)})/[\w.]")
 NOQA: Final = re.compile(r"#\s*(?:ruff:\s*)?noqa\b(?P<rest>.*)")
@@ -321,6 +332,27 @@ def purity(source: Source) -> Iterator[str]:
             yield f"{source.path}:{line}: a pure layer imports {name}; time, randomness and I/O are passed in"
 
 
+def system_calls(source: Source) -> Iterator[str]:
+    if not source.module.startswith(("raftkv", "persistence")) or any(within(source.module, x) for x in KNOW_SYSTEMS):
+        return
+    used = [*imports(source)]
+    for node in ast.walk(source.tree):
+        match node:
+            case (
+                ast.Attribute(value=ast.Name(id=module), attr=name)
+                | ast.Call(
+                    func=ast.Name(id="getattr" | "hasattr"),
+                    args=[ast.Name(id=module), ast.Constant(value=str(name)), *_],
+                )
+            ):
+                used.append((node.lineno, f"{module}.{name}"))
+            case ast.Constant(value=str(text)) if text.startswith("/"):
+                used.append((node.lineno, text))
+    for line, name in used:
+        if SYSTEM_SPECIFIC.fullmatch(name) or LINUX_PATHS.match(name):
+            yield f"{source.path}:{line}: {name} differs between systems; use or extend raftkv.platform"
+
+
 def paths(source: Source) -> Iterator[str]:
     for number, line in enumerate(source.text.splitlines(), 1):
         if "/" in line and MACHINE_PATH.search(line):
@@ -420,7 +452,18 @@ def branching(sources: Iterable[Source]) -> set[str]:
     return found
 
 
-RULES: Final = (layers, server_layers, owners, purity, paths, reasons, stale_secrets, work_meters, version_numbers)
+RULES: Final = (
+    layers,
+    server_layers,
+    owners,
+    purity,
+    system_calls,
+    paths,
+    reasons,
+    stale_secrets,
+    work_meters,
+    version_numbers,
+)
 
 
 @cache
@@ -442,6 +485,13 @@ def test_no_file_breaks_the_rule(rule: Rule):
     assert len(sources) > 10
     violations = [violation for source in sources for violation in rule(source)]
     assert not violations, "\n" + "\n".join(violations)
+
+
+def test_the_c_extension_includes_only_portable_headers():
+    texts = [path.read_text(encoding="utf-8") for path in ROOT.glob("raftkv/**/*.[ch]")]
+    included = {name for text in texts for name in re.findall(r"#\s*include <(.+)\.h>", text)}
+    assert "Python" in included
+    assert included <= set(C_HEADERS.split())
 
 
 def test_each_capability_is_used():
@@ -554,6 +604,12 @@ INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (purity, "raftkv/commands/x.py", "import time", "imports time"),
     (purity, "raftkv/store/x.py", "from raftkv.platform import files", "imports raftkv.platform.files"),
     (purity, "raftkv/machine/x.py", "from random import randrange", "imports random.randrange"),
+    (system_calls, "persistence/x.py", "os.fdatasync(fd)", "x.py:1: os.fdatasync differs between systems"),
+    (system_calls, "raftkv/server/x.py", "os.fsync(fd)", "os.fsync differs"),
+    (system_calls, "raftkv/server/x.py", "from select import epoll", "select.epoll differs"),
+    (system_calls, "raftkv/server/x.py", "hasattr(os, 'memfd_create')", "os.memfd_create differs"),
+    (system_calls, "raftkv/server/x.py", "import ctypes", "ctypes differs"),
+    (system_calls, "raftkv/server/x.py", "open(f'/proc/{pid}')", "/proc/ differs"),
     (paths, "raftkv/x.py", "x = '/ro" + "ot/data'", "x.py:1: a path of one machine"),
     (version_numbers, "raftkv/commands/x.py", "new = ctx.version >= V10", "ask for a named capability"),
     (version_numbers, "raftkv/server/x.py", "old = machine.cluster_version < 10", "ask for a named capability"),

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
-import sys
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.consensus.transport.handshake import HandshakeError
+from raftkv.platform import sockets
 from raftkv.tls.errors import is_plain
 from raftkv.tls.names import member_name_error
 from raftkv.tls.port import TlsPort
@@ -17,35 +16,24 @@ from raftkv.tls.transport import TlsTransport, open_connection
 
 HANDSHAKES_MAX: Final = 32
 """The limit on concurrent TLS handshakes. A member that is turned away dials again."""
-KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 5_000}
-"""TCP keepalive options in seconds (the last in milliseconds). A machine that loses power never closes its connections.
-Without these options, the restarted node would be refused as a duplicate id until the old connection timed out.
-"""
-_OUT_OF_ORDER: Final = slice(224, 228)
-"""The field ``tcpi_rcv_ooopack`` in the ``tcp_info`` of Linux 5.4 and later."""
 
 
 def set_socket_options(writer: asyncio.StreamWriter) -> None:
-    """Disable Nagle's algorithm and enable keepalive probes."""
+    """Disable Nagle's algorithm and enable keepalive probes.
+
+    A machine that loses power never closes its connections. Without the probes, the restarted node would be refused as
+    a duplicate id until the old connection timed out.
+    """
     raw = writer.get_extra_info("socket")
     if raw is not None:
-        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE_OPTIONS.items():
-            if hasattr(socket, name):  # Linux
-                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        sockets.set_low_latency(raw)
+        sockets.set_keepalive(raw, idle_s=2, interval_s=1, probes=3)
 
 
 def out_of_order_packets(writer: asyncio.StreamWriter) -> int:
     """Return how many packets have arrived on the connection behind a missing one, or 0 if the system does not tell."""
     raw = writer.get_extra_info("socket")
-    if raw is None or sys.platform != "linux":
-        return 0
-    try:
-        info = raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _OUT_OF_ORDER.stop)
-    except OSError:  # the connection has closed
-        return 0
-    return int.from_bytes(info[_OUT_OF_ORDER], sys.byteorder)
+    return 0 if raw is None else sockets.out_of_order_packets(raw)
 
 
 class Connector:

@@ -40,6 +40,7 @@ from raftkv.consensus.transport.messages import (
     frame_bytes,
 )
 from raftkv.fast import total_length
+from raftkv.platform.sockets import limit_unsent
 from raftkv.tls.transport import TlsTransport
 
 BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -56,8 +57,6 @@ FRAGMENTS_PER_ITERATION: Final = 8
 """Fragments written per event loop iteration, so that a very fast link cannot starve other work."""
 NOT_SENT_BYTES: Final = FRAGMENT_BYTES
 """The approximate limit on unsent data in the kernel, which buffers megabytes by default."""
-_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
-"""Pythons built against an old C library, such as conda-forge's, lack the name. 25 is Linux's number."""
 
 
 @dataclass(slots=True)
@@ -109,7 +108,7 @@ class Outbound(asyncio.Protocol):
         raw = writer.get_extra_info("socket")
         if raw is not None:
             self._thread_socket = socket.socket(fileno=os.dup(raw.fileno()))
-            raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, NOT_SENT_BYTES)
+            limit_unsent(raw, NOT_SENT_BYTES)
 
     def send(self, message: Message) -> bool:
         """Write or queue ``message``. Return False if the link is closed or full."""

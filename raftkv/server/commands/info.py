@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from raftkv import __version__, fast
 from raftkv.commands.registry import Argv, command
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.platform.polling import POLLING_API
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
 from raftkv.revision import COMMIT
@@ -51,7 +52,7 @@ def _server(node: Node, status: ReplicationStatus) -> Fields:
         "redis_mode": "cluster" if is_cluster_node(node) else "standalone",
         "os": _OS,
         "arch_bits": sys.maxsize.bit_length() + 1,
-        "multiplexing_api": "epoll" if sys.platform == "linux" else "kqueue",
+        "multiplexing_api": POLLING_API,
         "python_version": platform.python_version(),
         "fast_path": fast.FORM,
         "process_id": node.process_usage().pid,

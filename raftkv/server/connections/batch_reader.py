@@ -16,16 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
-import select
-import sys
-import termios
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
 from raftkv.fast import ClientSocket, read_sockets
 from raftkv.fast.plain import BATCH_BYTES, SESSION, CommandBatch
+from raftkv.platform.polling import READABLE, Poller
+from raftkv.platform.sockets import unread_bytes
 from raftkv.server.client_state import SMALL_BYTES, SessionBatch, SharedBatch
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
 from raftkv.server.connections.pop_batches import PopBatcher
@@ -40,7 +38,7 @@ _ROUND_BYTES: Final = float(SOCKETS_MAX * BATCH_BYTES)
 
 
 class BatchReader:
-    """Polls a node's client sockets with its own epoll instance and batches their commands."""
+    """Polls a node's client sockets with its own poller and batches their commands."""
 
     def __init__(self, node: ConnectionHost, input_round: InputRound, pending_bytes: Callable[[], int]) -> None:
         """``pending_bytes`` returns the size of this node's writes in flight."""
@@ -52,16 +50,14 @@ class BatchReader:
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
         self._pops = PopBatcher(node)
-        self._epoll = select.epoll()
-        self._loop.add_reader(self._epoll.fileno(), input_round.run)
+        self._poller = Poller(self._loop, input_round.run)
         input_round.read_input = self._read
 
     def close(self) -> None:
         """Stop reading. The connections must already be closed."""
-        self._loop.remove_reader(self._epoll.fileno())
         self._socket_states.clear()
         self._deferred.clear()
-        self._epoll.close()
+        self._poller.close()
 
     # ------------------------------------------------------------ registration
     def add(self, connection: ReadableConnection) -> None:
@@ -81,18 +77,18 @@ class BatchReader:
         self._deferred.pop(socket, None)
         if self._socket_states.pop(socket, None) is not None:
             with contextlib.suppress(OSError):  # not watched now
-                self._epoll.unregister(socket)
+                self._poller.unregister(socket)
 
     def set_reading(self, socket: int, enabled: bool) -> None:
         if enabled:
-            self._epoll.register(socket, select.EPOLLIN)
+            self._poller.register(socket)
         elif socket in self._deferred:
             del self._deferred[socket]
         else:
-            self._epoll.unregister(socket)
+            self._poller.unregister(socket)
 
     def ready_sockets(self) -> Iterable[int]:
-        return dict(self._epoll.poll(0, len(self._socket_states))) | self._deferred if self._socket_states else ()
+        return dict(self._poller.ready(len(self._socket_states))) | self._deferred if self._socket_states else ()
 
     # ------------------------------------------------------------ backpressure
     def _reads_allowed(self) -> int:
@@ -105,10 +101,10 @@ class BatchReader:
         for event in events:
             state = self._socket_states.get(socket := event[0])
             # Two proxies that did not read each other's writes would wait for each other.
-            if state is None or state.owner.client.is_relayed or _unread_bytes(socket) <= SMALL_BYTES:
+            if state is None or state.owner.client.is_relayed or unread_bytes(socket) <= SMALL_BYTES:
                 admitted.append(event)
             else:
-                self._epoll.unregister(socket)
+                self._poller.unregister(socket)
                 self._deferred[socket] = None
         self._resume_later()
         return admitted
@@ -123,15 +119,15 @@ class BatchReader:
         if sockets := [*islice(self._deferred, self._reads_allowed())]:
             for socket in sockets:
                 del self._deferred[socket]
-                self._epoll.register(socket, select.EPOLLIN)
-            self._read_sockets([(socket, select.EPOLLIN) for socket in sockets])
+                self._poller.register(socket)
+            self._read_sockets([(socket, READABLE) for socket in sockets])
 
     # ------------------------------------------------------------ reading
     def _read(self) -> None:
         if not self._socket_states:
             return
         count = 0 if self._deferred else self._reads_allowed()  # no large input overtakes the deferred
-        if events := self._epoll.poll(0, count or SOCKETS_MAX):
+        if events := self._poller.ready(count or SOCKETS_MAX):
             self._read_sockets(events if count else self._defer_large(events))
 
     def _read_sockets(self, events: list[tuple[int, int]]) -> None:
@@ -186,13 +182,6 @@ class BatchReader:
                 socket_state.owner.transport.resume_reading()
             elif data:
                 socket_state.owner.data_received(data)
-
-
-def _unread_bytes(socket: int) -> int:
-    try:
-        return int.from_bytes(fcntl.ioctl(socket, termios.FIONREAD, bytes(4)), sys.byteorder)
-    except OSError:  # reading the socket reports it
-        return 0
 
 
 def _close(socket_states: list[ClientSocket], error: Exception) -> None:

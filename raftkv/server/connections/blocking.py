@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import select
 from functools import partial
 
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import SessionRequest
+from raftkv.platform.sockets import HangUp, hang_up_of
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.blocking import BlockedRequest, EncodedReply
 from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand, error_of
@@ -117,8 +117,7 @@ def close_if_disconnected(connection: Connection, *, was_awaiting: bool) -> bool
     """
     if connection.client.closing:
         return True
-    events = _hang_up_events(connection)
-    is_gone = bool(events & (select.POLLERR | select.POLLHUP) or (events and was_awaiting))
+    is_gone = _hang_up(connection) >= (HangUp.FINISHED if was_awaiting else HangUp.GONE)
     if is_gone:
         connection.close()
     return is_gone
@@ -126,19 +125,14 @@ def close_if_disconnected(connection: Connection, *, was_awaiting: bool) -> bool
 
 def has_hung_up(connection: Connection) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
-    return bool(_hang_up_events(connection))
+    return bool(_hang_up(connection))
 
 
-def _hang_up_events(connection: Connection) -> int:
-    """Return the poll events that show how the peer has closed the connection, or 0 if it is open."""
+def _hang_up(connection: Connection) -> HangUp:
     if connection.transport.is_closing():
-        return select.POLLHUP
+        return HangUp.GONE
     raw = connection.transport.get_extra_info("socket")
-    if raw is None:  # a connection of the HTTP API
-        return 0
-    poll = select.poll()
-    poll.register(raw.fileno(), select.POLLRDHUP)
-    return sum(events for _, events in poll.poll(0))
+    return HangUp.NONE if raw is None else hang_up_of(raw)  # a connection of the HTTP API has no socket
 
 
 def _reply(reply: bytes) -> Reply:

@@ -23,6 +23,7 @@ from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, WRITE, Lane, ScannedGroup
 from raftkv.machine.results import EncodedReplies
+from raftkv.platform.sockets import set_low_latency
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import OBJECT_BYTES, RequestParser
 from raftkv.protocol.replies import Raw, Reply
@@ -181,8 +182,7 @@ class Connection(asyncio.Protocol):
         node, transport = self.node, self.transport
         raw: socket.socket | None = transport.get_extra_info("socket")
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            set_low_latency(raw)
         self.transport.set_write_buffer_limits(high=node.settings.client_output_buffer_limit)
         now, (address, user) = node.clock.monotonic(), self._identity()
         self.client = self.output.client = Client(

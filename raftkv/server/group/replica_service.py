@@ -9,10 +9,10 @@ from typing import Final
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
+from raftkv.platform.processes import thread_cpu_clock
 from raftkv.server.disk import schedule_exit
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
-from raftkv.util.clock import thread_cpu_clock
 
 DRAIN_S: Final = 2.0
 """How long a stopping leader tries to transfer leadership."""

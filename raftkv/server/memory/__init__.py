@@ -1,6 +1,7 @@
 """``maxmemory``: memory accounting, the limit, and eviction."""
 
-from raftkv.server.memory.allocator import HeapTrimmer, map_large_blocks, release_free_memory, use_one_arena
+from raftkv.platform.memory import release_free_memory
+from raftkv.server.memory.allocator import HeapTrimmer, map_large_blocks, use_one_arena
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.cursors import Cursors
 from raftkv.server.memory.eviction import EvictionSelector

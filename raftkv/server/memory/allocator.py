@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable
 from typing import Final
 
-M_TRIM_THRESHOLD: Final = -1
-M_MMAP_THRESHOLD: Final = -3
-M_ARENA_MAX: Final = -8
+from raftkv.platform.memory import (
+    M_ARENA_MAX,
+    M_MMAP_THRESHOLD,
+    M_TRIM_THRESHOLD,
+    release_free_memory,
+    set_allocator_option,
+)
+
 MMAP_THRESHOLD_MAX: Final = 32 * 1024 * 1024
 """glibc raises its threshold up to this size by itself."""
 TRIM_INTERVAL_S: Final = 2.0
@@ -24,7 +28,7 @@ def use_one_arena() -> None:
     another thread than the one that later overwrites their values, so a restarted node would grow to twice its data
     size. Separate arenas avoid lock contention, but the GIL already serializes nearly all allocations.
     """
-    _set_option(M_ARENA_MAX, 1)
+    set_allocator_option(M_ARENA_MAX, 1)
 
 
 def map_large_blocks(size: int) -> None:
@@ -33,21 +37,8 @@ def map_large_blocks(size: int) -> None:
     In the heap, the copies of a large request leave holes that stay resident, and that the next request may not fit.
     """
     if size < MMAP_THRESHOLD_MAX:
-        _set_option(M_MMAP_THRESHOLD, size)
-        _set_option(M_TRIM_THRESHOLD, 2 * size)  # the ratio that glibc keeps
-
-
-def _set_option(option: int, value: int) -> None:
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:  # musl has none
-        mallopt(option, value)
-
-
-def release_free_memory() -> None:
-    """Return the free pages in the middle of the heap to the system. By itself, glibc shrinks only the heap's end."""
-    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if malloc_trim is not None:
-        malloc_trim(0)
+        set_allocator_option(M_MMAP_THRESHOLD, size)
+        set_allocator_option(M_TRIM_THRESHOLD, 2 * size)  # the ratio that glibc keeps
 
 
 class HeapTrimmer:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.server.memory.allocator import release_free_memory
+from raftkv.platform.memory import release_free_memory
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import containment
 from raftkv.store.lazy_free import PROCESS_QUEUE

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.errors import BusyError, CommandError
-from raftkv.util.forked import die_first_without_memory
+from raftkv.platform.processes import die_first_without_memory
 
 ADDRESS_SPACE_BYTES: Final = 2 * 1024**3
 REASON_CHARACTERS_MAX: Final = 400

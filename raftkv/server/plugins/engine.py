@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 import re
-import resource
 import sys
 from typing import Final
 
 import wasmtime
+
+from raftkv.platform.processes import confine
 
 HOST_MODULE: Final = "raftkv"
 HOST_FUNCTIONS: Final = {"input": (0, 1), "read": (1, 1), "fetch": (1, 0), "write": (1, 0), "reply": (1, 0)}
@@ -74,15 +75,7 @@ def _functions_of(module: wasmtime.Module) -> list[str]:
 
 def _main(cpu_s: int, address_space_bytes: int) -> None:
     os.nice(_NICENESS)
-    # The limit on CPU time ends this process even if the node is killed.
-    for kind, wanted in (
-        (resource.RLIMIT_CORE, 0),
-        (resource.RLIMIT_CPU, cpu_s),
-        (resource.RLIMIT_AS, address_space_bytes),
-    ):
-        hard = resource.getrlimit(kind)[1]
-        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        resource.setrlimit(kind, (limit, limit))
+    confine(cpu_s, address_space_bytes)  # the limit on CPU time ends this process even if the node is killed
     try:
         module = wasmtime.Module(new_engine(), sys.stdin.buffer.read())
         names = _functions_of(module)

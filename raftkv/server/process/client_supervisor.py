@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from persistence import tier
 from raftkv.config import Settings
+from raftkv.platform.polling import DESCRIPTORS_PER_SOCKET
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.memory import CLIENTS_SHARE
 from raftkv.server.runtime import Component
@@ -38,7 +39,7 @@ class ClientSupervisor(Component):
         self._metrics = metrics
         self._log = log
         self.is_sharded: Callable[[], bool] = lambda: False
-        self._files_each = 2 if settings.proxy_listen else 1
+        self._files_each = DESCRIPTORS_PER_SOCKET + bool(settings.proxy_listen)
         """What a client may need once the cluster is sharded, when the proxy opens up to one connection for each."""
         self._files = 0
         """The file descriptors that the clients and the disk tier share."""
@@ -53,7 +54,8 @@ class ClientSupervisor(Component):
     def clients_max(self) -> int:
         """``maxclients``, or fewer if the open file limit requires it."""
         files = max(self._files - tier.reserved_files(), self._files // 2)  # a tiny limit must not lock clients out
-        return max(1, min(self._settings.maxclients, files // (self._files_each if self.is_sharded() else 1)))
+        each = self._files_each if self.is_sharded() else DESCRIPTORS_PER_SOCKET
+        return max(1, min(self._settings.maxclients, files // each))
 
     def apply_settings(self, settings: Settings) -> None:
         before, self._settings = self._settings, settings

@@ -1,5 +1,6 @@
 """A node's telemetry: logs, counters, the slow log, process usage and startup progress."""
 
+from raftkv.platform.memory import read_resident_bytes
 from raftkv.server.telemetry.containment import contain
 from raftkv.server.telemetry.counters import (
     LATENCY_BOUNDS_S,
@@ -18,7 +19,6 @@ from raftkv.server.telemetry.process import (
     clients_possible,
     human_bytes,
     read_process_usage,
-    read_resident_bytes,
 )
 from raftkv.server.telemetry.progress import AbandonedError, Progress, report_progress
 from raftkv.server.telemetry.slowlog import Slowlog, redacted

@@ -1,14 +1,13 @@
-"""Process resources: memory and CPU usage (from /proc), and the open file limit."""
+"""Process resources: memory and CPU usage, and the open file limit."""
 
 from __future__ import annotations
 
 import os
-import resource
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
-_KIB: Final = 1024
+from raftkv.platform import memory
+from raftkv.platform.processes import raise_file_limit
 
 RESERVED_FILES: Final = 384
 """Descriptors reserved for the log and snapshots, peer links, HTTP (256) and incoming connections."""
@@ -33,45 +32,17 @@ def clients_possible(wanted: int) -> int:
     More clients than that could take the file descriptor that the Raft log needs for its next segment, and a node that
     cannot write its log stops.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = wanted + RESERVED_FILES
-    if soft != resource.RLIM_INFINITY and soft < needed:
-        soft = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return wanted if soft == resource.RLIM_INFINITY else max(1, min(wanted, soft - RESERVED_FILES))
+    return max(1, raise_file_limit(wanted + RESERVED_FILES) - RESERVED_FILES)
 
 
-def _field_kib(lines: str, name: str) -> int:
-    """Find the field ``name`` in ``lines``, which have the format of /proc/self/status, and return its value converted
-    from KiB to bytes. Return 0 if the field is missing.
-    """
-    for line in lines.splitlines():
-        if line.startswith(name + ":"):
-            return int(line.split()[1]) * _KIB
-    return 0
-
-
-def read_resident_bytes() -> int:
-    """Return :attr:`ProcessUsage.rss_bytes` alone, which is cheap enough to ask many times a second."""
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
-    except OSError:
-        return 0
-
-
-def read_process_usage(proc: Path = Path("/proc")) -> ProcessUsage:
-    """Read the current usage. Without /proc, the memory figures are 0 (unknown) and the rest is still valid."""
-    try:
-        status = (proc / "self/status").read_text(encoding="ascii", errors="replace")
-        meminfo = (proc / "meminfo").read_text(encoding="ascii", errors="replace")
-    except OSError:
-        status = meminfo = ""
+def read_process_usage() -> ProcessUsage:
+    resident, peak, system = memory.usage()
     times = os.times()
     return ProcessUsage(
         pid=os.getpid(),
-        rss_bytes=_field_kib(status, "VmRSS"),
-        rss_peak_bytes=_field_kib(status, "VmHWM"),
-        system_memory_bytes=_field_kib(meminfo, "MemTotal"),
+        rss_bytes=resident,
+        rss_peak_bytes=peak,
+        system_memory_bytes=system,
         cpu_user_s=times.user,
         cpu_system_s=times.system,
     )

@@ -35,6 +35,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.past import PastBatch
 from raftkv.offline.replay import FRAME, ReplayBase, ReplayRequest, framed, serve
+from raftkv.platform.processes import die_first_without_memory
 from raftkv.serialization import encode_msgpack
 from raftkv.util import forked
 from raftkv.util.temporary import remove_abandoned
@@ -155,7 +156,7 @@ class LogReplayer:
                     child = forked.start("a replay", lambda: serve(child_end), {child_end.fileno()}, borrows=False)
                 else:
                     child = _spawn(child_end)
-                    forked.die_first_without_memory(child)
+                    die_first_without_memory(child)
                 child_end.close()
                 try:
                     reader, writer = await asyncio.open_unix_connection(sock=parent_end.dup())

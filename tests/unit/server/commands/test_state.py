@@ -17,7 +17,6 @@ from raftkv.server.client_state.registry import client_flags
 from raftkv.server.commands.info import SECTIONS, percentile_us
 from raftkv.server.commands.replication import followers_holding
 from raftkv.server.telemetry.counters import CommandStatistics, Statistics
-from raftkv.server.telemetry.process import read_process_usage
 from raftkv.versions import LATEST
 
 GET_STATISTICS = CommandStatistics(calls=10, micros=905, rejected=1, failed=2, histogram=((50, 5), (100, 9), (200, 10)))
@@ -552,17 +551,6 @@ def test_memory(server):
     }
     assert server.line("MEMORY DOCTOR").text.startswith(b"1 keys; the process uses 50000000 bytes")
     assert server.line("MODULE LIST") == []
-
-
-def test_process_usage_is_read_from_proc(tmp_path):
-    (tmp_path / "self").mkdir()
-    (tmp_path / "self/status").write_text("Name:\tpython\nVmHWM:\t   2048 kB\nVmRSS:\t   1024 kB\n", encoding="ascii")
-    (tmp_path / "meminfo").write_text("MemTotal:       4096 kB\n", encoding="ascii")
-    usage = read_process_usage(tmp_path)
-    assert (usage.rss_bytes, usage.rss_peak_bytes, usage.system_memory_bytes) == (1 << 20, 2 << 20, 4 << 20)
-    assert usage.pid > 0
-    nowhere = read_process_usage(tmp_path / "nope")
-    assert (nowhere.rss_bytes, nowhere.system_memory_bytes) == (0, 0)
 
 
 class TestAlarms:
