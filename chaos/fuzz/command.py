@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from chaos.linux import require_linux
 from raftkv.errors import ConfigError
 
 
@@ -57,6 +58,7 @@ def fuzz(
 
     Exit code 1 when a case fails. Each distinct failure is shrunk and printed with the command that replays it.
     """
+    require_linux("raftkv fuzz")  # it reads its memory from /proc
     from chaos.fuzz import modes, resources, search
     from chaos.sim.explore import plan
 

@@ -19,6 +19,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from chaos.linux import require_linux
 from raftkv.errors import ConfigError
 
 SOURCE: Final = Path(__file__).with_name("shim.c")
@@ -45,6 +46,7 @@ def build(directory: Path, source: Path = SOURCE, name: str = "power") -> Path:
     ``LD_PRELOAD`` cannot name a path with a space or a colon, so a temporary directory is used in place of such a one.
     Raises ConfigError if ``cc`` is missing or the library does not load, or CalledProcessError if compilation fails.
     """
+    require_linux(f"simulating {name} faults")
     if not shutil.which("cc"):
         raise ConfigError(f"simulating {name} faults needs a C compiler named cc; install one")
     directory = directory.absolute()

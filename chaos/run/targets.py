@@ -15,6 +15,7 @@ from random import Random
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
 from chaos.cluster import Cluster, DeadlineError, wait_until
+from chaos.linux import require_linux
 from chaos.patches import NO_PATCH, Patch
 from chaos.power import Power, build
 from chaos.run import tier_probe
@@ -194,6 +195,8 @@ class LocalCluster(Target):
         """How far all clocks are ahead when no fault is active."""
         self.furthest_jump_s = 0.0
         """The highest offset that the cluster's time may have jumped to."""
+        if "disk" in wanted:
+            require_linux("simulating disk faults")
         for node, (disk, clock) in enumerate(zip(self.disks, self.clocks, strict=True)):
             layers = {"disk": disk.patch, "clock": clock.patch, "tier": tier_probe.PATCH}
             self.cluster.patches[node] = sum((layer for name, layer in layers.items() if name in wanted), patch)

@@ -21,6 +21,7 @@ from itertools import permutations
 from random import Random
 from typing import Final
 
+from chaos.linux import require_linux
 from chaos.wan.link import Link, Shape
 
 MTU: Final = 1500
@@ -60,6 +61,7 @@ def emulate(members: int, shape: Callable[[int, int], Shape], congestion: str = 
     ``shape`` describes the link between two members, and ``congestion`` names TCP's congestion control. Meanwhile, the
     calling thread and the threads and processes that it starts are in a namespace for clients.
     """
+    require_linux("emulating a network")
     with ExitStack() as stack:
         clients = stack.enter_context(_new_namespace())
         namespaces, devices = [], []
