@@ -5,7 +5,6 @@ from __future__ import annotations
 import locale
 import math
 import re
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -57,8 +56,7 @@ def use_c_locale() -> None:
     """Keep the user's locale from changing Lua's letters, string order and decimal point, for the whole process."""
     locale.setlocale(locale.LC_COLLATE, "C")
     locale.setlocale(locale.LC_NUMERIC, "C")
-    if re.search(rb"(?L)\w", bytes(range(128, 256))) or not re.match(rb"(?iL)i", b"I"):  # as in Latin-1 or Turkish
-        locale.setlocale(locale.LC_CTYPE, "C")
-        if sys.platform == "linux":  # glibc's has the same letters, and Python opens text files in its encoding
+    for name in ("C.UTF-8", "C"):  # Python opens text files in this category's encoding
+        if re.search(rb"(?L)\w", bytes(range(128, 256))) or not re.match(rb"(?iL)i", b"I"):  # as in Latin-1 or Turkish
             with suppress(locale.Error):
-                locale.setlocale(locale.LC_CTYPE, "C.UTF-8")
+                locale.setlocale(locale.LC_CTYPE, name)
