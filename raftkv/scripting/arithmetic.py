@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_right
 from typing import Final
 
 from raftkv.rules import versioned
@@ -36,7 +37,6 @@ from raftkv.scripting.bytecode import (
     _NO_JUMP,
     _NUMBER,
     _POW,
-    _SHORT_STRING,
     _SUB,
     _TFORLOOP,
     _UNM,
@@ -50,11 +50,12 @@ from raftkv.scripting.bytecode import (
 _ARITHMETIC: Final = frozenset({*range(_ADD, _UNM + 1), _FORPREP})
 _EXACT: Final = 2.0**52
 """If a dividend and an integer divisor are both below this, the product in ``%`` is an integer that a double holds."""
-_WAYS_TO_METATABLES: Final = [
-    bytecode.stored_constant(name) for name in (b"setmetatable", b"_G", b"load", b"loadstring")
+_NOT_PLAIN: Final = [
+    bytecode.stored_constant(name) for name in b"setmetatable pcall xpcall coroutine _G load loadstring".split()
 ]
-_UNFOLDED: Final = b'"(unfolded)"'
-"""An operand that makes ``%`` or ``^`` return the other one (lua/version11/standard.lua)."""
+"""The globals through which a script can set a metatable or catch an error."""
+_MARKER: Final = b"(unfolded)"
+"""A second operand that keeps the compiler from evaluating ``%`` or ``^``. It is removed from the bytecode."""
 _TOKENS: Final = re.compile(
     rb"--\[(?P<comment>=*)\[.*?\](?P=comment)\]|--[^\r\n]*|\[(?P<text>=*)\[.*?\](?P=text)\]"
     rb"|\"(?:\\.|[^\"\\])*+\"|'(?:\\.|[^'\\])*+'"
@@ -68,8 +69,8 @@ _TOKENS: Final = re.compile(
 @versioned
 def instrument(version: int, dump: bytes, is_nested: bool = False) -> bytes | None:
     """Like :func:`bytecode.instrument`. ``is_nested`` is for ``loadstring``, whose code can get any value."""
-    has_metatables = is_nested or any(name in dump for name in _WAYS_TO_METATABLES)
-    return bytecode.instrument(version, dump, _WithMetamethods if has_metatables else _WithoutMetamethods)
+    is_general = is_nested or any(name in dump for name in _NOT_PLAIN)
+    return bytecode.instrument(version, dump, _GeneralFunction if is_general else _PlainFunction)
 
 
 def without_folding(code: bytes, dump: bytes) -> bytes | None:
@@ -81,7 +82,7 @@ def without_folding(code: bytes, dump: bytes) -> bytes | None:
     def rewrite(token: re.Match[bytes]) -> bytes:
         nonlocal operators
         operators += bool(token["operator"] or token["variable"])
-        return token[0] + _UNFOLDED + token[0] if token["operator"] else token[0]
+        return b'%b"%b"%b' % (token[0], _MARKER, token[0]) if token["operator"] else token[0]
 
     if b"%" not in code and b"^" not in code:
         return None
@@ -102,11 +103,29 @@ def _when(op: int, left: int, right: int, block: list[int], *, holds: bool = Tru
     return [_abc(op, not holds, left, right), _skip(len(block)), *block]
 
 
-class _WithMetamethods(_Function):
+class _GeneralFunction(_Function):
     """A function whose operands may have metamethods, so only the original instruction may operate on unknown ones."""
 
     rewritten = _Function.rewritten | _ARITHMETIC | {_TFORLOOP}
     has_metamethods = True
+
+    def _insert_guards(self, version: int) -> None:
+        if _MARKER in self._texts:
+            self._remove_markers(self._texts[_MARKER])
+        super()._insert_guards(version)
+
+    def _remove_markers(self, index: int) -> None:
+        """Replace ``a % marker`` by ``a``, and ``marker ^ b`` by ``b``."""
+        registers = set()  # used if an operand cannot name the constant
+        for pc, (op, word) in enumerate(zip(self._ops, self._code, strict=True)):
+            a, b, c = word >> 6 & 255, word >> 23, word >> 14 & 511
+            marker, kept = (c, b) if op == _MOD else (b, c)
+            if op == _LOADK and word >> 14 == index:
+                registers.add(a)
+            elif op in {_MOD, _POW} and (marker in registers or marker == _CONSTANT + index):
+                registers.discard(marker)
+                self._code[pc] = _skip(0) if kept == a else self._load(a, kept)  # a move would hide its name in errors
+                self._ops[pc] = self._code[pc] & 63
 
     def _operand_guards(self, version: int) -> dict[int, list[int]]:
         guards = super()._operand_guards(version)
@@ -133,8 +152,7 @@ class _WithMetamethods(_Function):
         unknown = [operand for operand in dict.fromkeys(operands) if self._operand_type(operand, known) != _NUMBER]
         if op == _FORPREP:
             return [word for operand in unknown for word in self._charge_by_type(operand)]
-        has_string = any(self._operand_type(operand, known) == _SHORT_STRING for operand in unknown)  # as _UNFOLDED is
-        if op == _POW or (op == _MOD and unknown and (self.has_metamethods or has_string)):
+        if op == _POW or (op == _MOD and unknown and self.has_metamethods):
             words = [*self._call_instead(b"(power)" if op == _POW else b"(remainder)", a, b, c), word]
         else:
             words = [word for operand in unknown for word in self._charge(operand)]
@@ -203,8 +221,10 @@ class _WithMetamethods(_Function):
         ]
 
 
-class _WithoutMetamethods(_WithMetamethods):
-    """A function of a script that cannot set a metatable. Its arithmetic gives numbers, and can be repeated."""
+class _PlainFunction(_GeneralFunction):
+    """A function of a script that neither sets metatables nor catches errors. Its arithmetic gives numbers, and can be
+    repeated.
+    """
 
     has_metamethods = False
 
@@ -237,7 +257,8 @@ class _WithoutMetamethods(_WithMetamethods):
     def _operand_guard(self, version: int, pc: int, known: dict[int, int]) -> list[int]:
         word = self._code[pc]
         for operand in (word >> 23, word >> 14 & 511):
-            if any(pc in scope for scope in self._counters.get(operand, ())):
+            scopes = self._counters.get(operand, [])
+            if (after := bisect_right(scopes, pc, key=lambda scope: scope.start)) and pc in scopes[after - 1]:
                 known[operand] = _NUMBER
         return super()._operand_guard(version, pc, known)
 

@@ -188,6 +188,8 @@ class _Function:
         start = at = at + 4
         self._constant_types: list[int] = []
         self._numbers: dict[int, float] = {}
+        self._texts: dict[bytes, int] = {}
+        """The index of each short string."""
         self._nil: int | None = None
         """The operand that refers to the constant ``nil``."""
         for _ in range(count):
@@ -197,6 +199,8 @@ class _Function:
                 (self._numbers[len(self._constant_types)],) = _DOUBLE.unpack_from(dump, at + 1)
             if dump[at] == 4:
                 (size,) = _SIZE.unpack_from(dump, at + 1)
+                if size <= _SHORT_BYTES:
+                    self._texts[dump[at + 9 : at + 8 + size]] = len(self._constant_types)
                 self._constant_types.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
                 at += 9 + size
             else:

@@ -96,10 +96,15 @@ def _constants(rng: Random) -> str:
     return f"{_number(rng)} {rng.choice(('%', '%', '* 1103515245 %', '% -', '% 2 ^ 31 %'))} {_number(rng)}"
 
 
-def _special_values(rng: Random, depth: int = 2) -> str:
+def _special_values(rng: Random, depth: int = 2, wrong_share: float = 0) -> str:
     if not depth or rng.random() < 0.2:
-        return _operand(rng, rng.choice(_EDGES if rng.random() < 0.95 else _OTHERS))
-    return f"({_special_values(rng, depth - 1)} {rng.choice('+-*/%')} {_special_values(rng, depth - 1)})"
+        return _operand(rng, rng.choice(_OTHERS if rng.random() < wrong_share else _EDGES))
+    left, right = (_special_values(rng, depth - 1, wrong_share) for _ in range(2))
+    return f"({left} {rng.choice('+-*/%')} {right})"
+
+
+def _wrong_types(rng: Random) -> str:
+    return _special_values(rng, wrong_share=0.3)
 
 
 def _library_call(rng: Random) -> str:
@@ -157,6 +162,7 @@ KINDS: Final[dict[str, Callable[[Random], str]]] = {
     "remainder": _remainder,
     "constants": _constants,
     "special values": _special_values,
+    "wrong types": _wrong_types,
     "library call": _library_call,
     "format": _format,
     "power": _power,
@@ -167,7 +173,9 @@ KINDS: Final[dict[str, Callable[[Random], str]]] = {
 
 def program(rng: Random, kind: str, count: int) -> bytes:
     """Return a script that stores and returns the results, or the errors, of ``count`` expressions."""
-    rows = [f"show(pcall(function() return v({KINDS[kind](rng)}) end))" for _ in range(count)]
-    head = "setmetatable({}, {}) " if rng.random() < 0.3 else ""  # arithmetic is compiled differently then
+    # Arithmetic is compiled differently in a script that catches errors.
+    is_caught = kind in {"wrong types", "library call"} or rng.random() < 0.3
+    row = "show(pcall(function() return v({}) end))" if is_caught else "show({})"
+    rows = [row.format(KINDS[kind](rng)) for _ in range(count)]
     tail = "redis.call('SET', 'results', table.concat(results)) return results"
-    return (head + _PRELUDE + "local results = {\n" + ",\n".join(rows) + "}\n" + tail).encode()
+    return (_PRELUDE + "local results = {\n" + ",\n".join(rows) + "}\n" + tail).encode()

@@ -38,6 +38,12 @@ if platform.machine() == "x86_64":  # where cluster version 10 is the reference
         for script in programs(kind, 12):
             assert list(map(loosely, new.eval(script))) == list(map(loosely, old.eval(script)))
 
+    def test_errors_that_are_not_caught_are_those_of_plain_lua():
+        old, new, rng = Replica(V10), Replica(LATEST), Random(1)
+        for _ in range(300):
+            script = f"local function v(x) return x end local list = v return tostring({KINDS['wrong types'](rng)})"
+            assert str(new.eval(script)).replace("-nan", "nan") == str(old.eval(script)).replace("-nan", "nan")
+
 
 @pytest.mark.extended
 def test_a_processor_without_fma_and_a_node_without_c_agree():
@@ -94,6 +100,22 @@ def test_loaded_code_calls_the_metamethods_of_its_arguments():
 def test_a_function_with_more_constants_than_an_operand_can_name():
     head = "local pad = {" + ", ".join(f"{number}.5" for number in range(300)) + "}"
     assert value_of("v('17') % 5 + 2 ^ 0.5 * 0 + 9 % 7 + v(0.75) % v(0.5)", head) == b"4.25"
+
+
+@pytest.mark.parametrize("constants", [0, 300])
+@pytest.mark.parametrize(
+    "body",
+    [
+        "local r = ARGV[1] % 10 local size = 1024 ^ 2 local function f() return size end return r + f()",
+        "local size = 1024 ^ 2 return ARGV[2] % 2",
+        "local size, o = 1024 ^ 2, setmetatable({}, {__pow = function(_, b) return type(b) end}) return (o) ^ '10'",
+        "local a = 5 return {(a > 1 and 7 or 8) % (a < 1 and 3 or 4), 3 ^ (a and 2 or 1) ^ (3 % 2), (a) % 3}",
+    ],
+)
+def test_a_script_with_constant_operands_behaves_as_before(body, constants):
+    script = "local pad = {" + ", ".join(f"'{number}'" for number in range(constants)) + "} " + body
+    old, new = (str(Replica(version).eval(script, 17, "text")) for version in (V10, LATEST))
+    assert new == old
 
 
 def test_the_compiler_keeps_only_exact_powers():

@@ -50,6 +50,7 @@ def is_stopped(reply: object) -> bool:
         "local s = string.rep('0', 1e5) for i = 1, 1000 do local n = i > 0 and s or 0 for j = 1, 1 do n = n * 2 end end",
         MAP + "local none for k in pairs(t) do t[k] = none end for i = 1, 5000 do next(t) end",
         "local s = string.rep('1', 1e4) for i = 1, 1000 do coroutine.wrap(function() for j = 1, 99 do tonumber(s) end end)() end",
+        "local s = string.rep('1', 1e5) .. 'x' for i = 1, 1000 do pcall(function() return s + 0 end) end",
         "for i = 1, 1e5 do math.exp(i / 1e5) end",
         "local s = string.rep('a', 40) for i = 1, 1e4 do s:find('a*b') end",
         "local s = string.rep('a', 1e5) for i = 1, 200 do s:find('ab', 1, true) end",

@@ -112,7 +112,6 @@ end
 -- The host rounds correctly what IEEE 754 leaves to the C library (c_library.py).
 local environment = core.environment
 local NAN, charge_numeral = environment["(nan)"], environment["(numeral)"]
-local UNFOLDED = "(unfolded)" -- as in arithmetic.py
 local EVALUATION_STEPS = 300
 local atan2, fmod, ldexp, sqrt = math.atan2, math.fmod, math.ldexp, math.sqrt
 
@@ -169,8 +168,6 @@ local function operator(compute)
     if type(left) == "number" and type(right) == "number" then return compute(left, right) end
     charge_numeral(left)
     charge_numeral(right)
-    if left == UNFOLDED then return tonumber(right) or right end
-    if right == UNFOLDED then return tonumber(left) or left end
     left, right = tonumber(left), tonumber(right)
     if left and right then return compute(left, right) end
   end
