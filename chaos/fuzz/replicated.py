@@ -184,6 +184,8 @@ class Replicas:
         self._spill()
         for argv in step.reads:
             self._compare_read(step, argv, proto)
+        hashes = [machine.write_hash(index) for machine in (self.leader, self.follower, self.tiered)]
+        check_equal("the hashes of computed writes differ", [self.observed.write_hash(index)] * 3, hashes)
         state = state_of(self.observed)
         check_equal("a tiered replica's state differs", state, state_of(self.tiered))
         self._build_indexes(index)

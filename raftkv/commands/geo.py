@@ -345,6 +345,7 @@ def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
         (member, distance / search.unit if search.stores_distance else score) for member, score, _, distance in found
     )
     ctx.db.store(search.target, ZSet(scores))
+    ctx.keyspace.hash_write(b"%b %a" % (hit[0], hit[3] if search.stores_distance else 0) for hit in found)
     return len(found)
 
 

@@ -45,7 +45,16 @@ from raftkv.replicator import (
 )
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
-from raftkv.versions import AUTOPILOT, MEMBER_CALLS, PEER_MESSAGES, PLACEMENT, REPAIR, RESTRICTED_VOTES, Capability
+from raftkv.versions import (
+    AUTOPILOT,
+    MEMBER_CALLS,
+    PEER_MESSAGES,
+    PLACEMENT,
+    REPAIR,
+    RESTRICTED_VOTES,
+    RUNNING_HASH,
+    Capability,
+)
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
@@ -179,6 +188,7 @@ class RaftNode:
         self.replica.placement.understands = lambda peer: self._has(PLACEMENT, peer)
         self.replica.election.restart.understands = lambda peer: self._has(RESTRICTED_VOTES, peer)
         self.replica.apply_recovery.understands = lambda peer: self.supports(peer, REPAIR)
+        self.replica.verifier.running_hash.takes_part = lambda peer: self.supports(peer, RUNNING_HASH)
         self.replica.placement.on_transfer = self._on_preferred_transfer
 
     # ------------------------------------------------------------ lifecycle

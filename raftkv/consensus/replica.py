@@ -62,6 +62,8 @@ from raftkv.consensus.transport.messages import (
     Entry,
     FollowerReadReply,
     FollowerReadRequest,
+    HashReport,
+    HashRequest,
     Heartbeat,
     Message,
     PlacementReport,
@@ -94,7 +96,7 @@ COMPACT_CHECK_S: Final = 0.1
 
 _QUIET_MESSAGES: Final = frozenset(
     {AppendEntries, AppendReply, Heartbeat, ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply}
-    | {FollowerReadRequest, FollowerReadReply, PlacementReport}
+    | {FollowerReadRequest, FollowerReadReply, PlacementReport, HashRequest, HashReport}
 )
 """Messages whose handlers request a tick only when needed. All other messages trigger a full tick."""
 
@@ -275,6 +277,8 @@ class Replica:
             RepairReply: self.state_repair.on_reply,
             DigestRequest: self.verifier.on_request,
             DigestReport: self.verifier.on_report,
+            HashRequest: self.verifier.running_hash.on_request,
+            HashReport: self.verifier.running_hash.on_report,
             PlacementReport: self.placement.on_report,
         }
 
@@ -528,6 +532,7 @@ class Replica:
             except LogFailedError as error:  # checking first would race with the sync thread
                 done(None, Cause.LOG_FAILED.error(error))
                 return
+            self.verifier.running_hash.proposed_term = core.term
             self._pending.append(_Pending(index, core.term, core.monotonic() + core.timing.request_s, done))
             if not core.peers:
                 core.awaits_disk = True
@@ -561,6 +566,10 @@ class Replica:
                 self.apply_recovery.apply_abort(index, payload)
         except ApplyPausedError:
             return False
+        if payload[0] == ABORT or index in self.apply_recovery.aborts.by_entry:
+            self.verifier.running_hash.restart(index)  # the record settles this difference, whoever acknowledged
+        else:
+            self.verifier.running_hash.on_applied(index, term)
         if index == self.verifier.due_index:
             self.verifier.take_digest()
         pending = self._pending

@@ -115,6 +115,7 @@ class LuaCalls:
         inner = _reading_context(ctx, ctx.keyspace, ctx.db_index if database is None else database, caller)
         result, shown = self._call_with_command(inner, hook, key, command, args, budget, reads=True)
         if isinstance(result, CommandError):
+            ctx.keyspace.hash_write([key])
             raise RejectedError(hook, key, _reason(result))
         if result is None or database is not None or (shown is not args and result == shown):
             return args
@@ -126,6 +127,7 @@ class LuaCalls:
             raise RejectedError(hook, key, _reason(error)) from None
         if inner.caller is not None and not inner.caller.is_allowed(command, argv):
             raise RejectedError(hook, key, "the user who added the hook may not run the command that it returned")
+        ctx.keyspace.hash_write(argv)
         return argv
 
     def check(self, ctx: Context, hook: Hook, result: Keyspace, database: int, key: bytes, budget: WorkBudget) -> None:
@@ -134,12 +136,14 @@ class LuaCalls:
         assert value_type is not None
         inner = _reading_context(ctx, result, database, _OneKeyReader(key, _creator(hook)))
         verdict = self._call(inner, hook, key, [value_type.name.encode()], budget, reads=True)
+        if verdict == 1:  # a script's false and nil are the same reply, so accepting must be explicit
+            return
+        ctx.keyspace.hash_write([key])
         if isinstance(verdict, CommandError):
             raise RejectedError(hook, key, _reason(verdict))
         if type(verdict) is bytes:
             raise RejectedError(hook, key, verdict[:_REASON_CHARACTERS_MAX].decode(errors="replace"))
-        if verdict != 1:  # a script's false and nil are the same reply, so accepting must be explicit
-            raise RejectedError(hook, key, "the function did not return true")
+        raise RejectedError(hook, key, "the function did not return true")
 
     def after(self, ctx: Context, hook: Hook, database: int, key: bytes, args: Argv, budget: WorkBudget) -> None:
         """Run the function in the context of the command that set it off. Raises CommandError if it fails."""

@@ -311,7 +311,7 @@ class StateMachine:
         if stamp_ms > self.stamp_ms:  # noqa: PLR1730 -- max() costs a call for every entry
             self.stamp_ms = stamp_ms
         keyspace.now_ms = self.stamp_ms
-        keyspace.local = False
+        keyspace.local, keyspace.write_hash = False, 0
         stepper = runner.failed = None
         if aborted or on_step is not None or self.quarantine.strikes:
             stepper = runner.stepper = self._stepper(entry, aborted, on_step)
@@ -748,6 +748,12 @@ class StateMachine:
         call.
         """
         return self._digest.full(), self.index
+
+    def write_hash(self, index: int) -> int:
+        """Return the hash of what scripts and hooks wrote in entry ``index``, right after it was applied. It is 0 if they
+        wrote nothing.
+        """
+        return self.keyspace.write_hash if index == self.index else 0
 
     # ------------------------------------------------------------ change listeners
     def listen(self, listener: ChangeListener, *, wanted: bool) -> None:

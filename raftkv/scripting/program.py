@@ -13,9 +13,9 @@ AclCheck = Callable[[list[bytes]], int | None]
 """Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
-OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any, Any]
+OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any, Any, Any]
 """What commands need to run in C (native/calls.c): the selected database, its parts, the permit of a restricted user or
-None, and the growth meter and the memory budget, or None for each.
+None, the growth meter and the memory budget, or None for each, and the keyspace.
 """
 OpenDatabase = Callable[[], OpenedDatabase | None]
 """Returns None if all further commands of the script must go through :data:`Call`."""

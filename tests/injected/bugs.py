@@ -10,6 +10,7 @@ from chaos.patches import inject
 from persistence.files import OsFiles
 from raftkv import fast
 from raftkv.commands.registry import TABLE
+from raftkv.commands.scripts import runtime
 from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.errors import CommandError
 from raftkv.eventual import contents, store
@@ -109,6 +110,11 @@ def diverge_on_incrbyfloat():
         return reply
 
     inject(command, "function", wrong)
+
+
+def skew_scripts():
+    """Make ECHO return ``odd`` to scripts, which then compute other results than on other nodes."""
+    inject(runtime, "_SPECIAL", runtime._SPECIAL | {b"ECHO": lambda _context, _argv: b"odd"})
 
 
 def break_command(name):

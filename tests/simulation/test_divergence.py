@@ -221,11 +221,13 @@ def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profil
     assert sum(result.guards["state_repairs_completed"] for result in results)
 
 
-@pytest.mark.parametrize("profile", ["snapshots", "waiting"])
+@pytest.mark.parametrize("profile", ["snapshots", "waiting", "scripts"])
 def test_equal_replicas_with_different_histories_are_never_reported_as_diverged(profile):
     result = run(1, profile, diverges=False)
     assert not result.violation
     assert result.guards["digests_agreed"]
+    assert result.guards["running_hashes_agreed"]
+    assert not result.guards["running_hashes_differed"]
 
 
 def test_the_simulation_notices_when_nothing_is_repaired(monkeypatch):
@@ -248,4 +250,6 @@ def test_every_profile(profile, diverges):
     after every entry, so it would report the injected divergence itself.
     """
     for seed in range(1, 1 + scaled(1)):
-        assert not run(seed, profile, 3 if seed % 4 else 5, diverges=diverges).violation, seed
+        result = run(seed, profile, 3 if seed % 4 else 5, diverges=diverges)
+        assert not result.violation, seed
+        assert diverges or not result.guards["running_hashes_differed"], seed

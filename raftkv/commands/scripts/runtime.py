@@ -157,6 +157,7 @@ class ScriptRuntime:
             # A refusal rolls the whole transaction back, so its scripts need no savepoints of their own.
             is_covered = ctx.in_transaction and ctx.keyspace.savepoint is not None and not (is_sharded or self._is_hook)
             savepoint = None if reads or is_covered else atomicity.begin(ctx)
+            write_hash = ctx.keyspace.write_hash
             try:
                 reply = self.engine.run(program, argv[3:], count)
             except CommandError as error:
@@ -168,6 +169,8 @@ class ScriptRuntime:
                     return reply
             else:
                 reply = self._end_after_error(reply, savepoint, reads=reads, is_covered=is_covered)
+                if isinstance(reply, RefusedError):  # it stored nothing, however far it got
+                    ctx.keyspace.write_hash = write_hash
             if is_sharded and (slot := self._slot.refused) is not None:
                 ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
@@ -225,7 +228,7 @@ class ScriptRuntime:
         parts = database_parts(db, [], states, writes, FAST_REPLY_BYTES_MAX)
         if parts is None:
             parts = db._fast_path_args([], states, writes=writes)
-        return db, parts, permit, meter, None if meter is None else ctx.memory
+        return db, parts, permit, meter, None if meter is None else ctx.memory, keyspace
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError, or returns it."""
@@ -275,6 +278,8 @@ class ScriptRuntime:
                     if self._read_only:
                         raise CommandError(WRITES_REFUSED)
                     self.engine.charge(PUBLISH_STEPS)
+                elif special is _select and not self._read_only:
+                    ctx.keyspace.hash_write(argv)
                 return special(ctx, argv)
             command = self._command(argv)
             found = command.function, command.arity, command.write, self._cost_of(command)
@@ -293,8 +298,10 @@ class ScriptRuntime:
         if ctx.unlocked_reads is not None and _reads_unlocked(ctx.unlocked_reads, self._command(argv)):
             call = partial(self._execute, function, argv, cost, writes=False)
             return ctx.unlocked_reads.read(argv[0].upper(), call, ctx.memory)
-        if writes and ctx.keyspace.databases[ctx.db_index].collections is not None and has_search_indexes(ctx.db):
-            return self._execute_indexed(function, argv, cost)
+        if writes:
+            ctx.keyspace.hash_write(argv)
+            if ctx.keyspace.databases[ctx.db_index].collections is not None and has_search_indexes(ctx.db):
+                return self._execute_indexed(function, argv, cost)
         return self._execute(function, argv, cost, writes=writes)
 
     def _command(self, argv: Argv) -> Command:

@@ -132,6 +132,7 @@ class ApplyRecovery:
         self._statuses: dict[str, ApplyStatus] = {}
         self._send_at = self._transfer_at = 0.0
         repair.on_repaired.append(lambda _source, _index: self._resume())
+        repair.on_abandoned = self._keep_state
         retention.hold("rebuild", lambda: self._rebuild_from, NOTHING_KEPT)
 
     def close(self) -> None:
@@ -226,6 +227,11 @@ class ApplyRecovery:
         self._core.count("states_discarded_for_snapshots")
         self._makes_room = True
         self._discard()
+
+    def _keep_state(self) -> None:
+        """Go on without a repair. The next tick resumes, or rebuilds the state if it was discarded for the snapshot."""
+        self._pause(self._core.applied + 1, "no member supplied a snapshot, so this replica keeps its own state")
+        self.on_event(self._core.apply_paused, self.paused_at)
 
     def _report(self, index: int, position: Position) -> None:
         """Stop retrying log entry ``index`` and report its failure, so that the cluster decides whether to skip the

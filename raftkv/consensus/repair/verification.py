@@ -12,6 +12,10 @@ rounds repeat until a missing voter or an operator resolves it. A follower that 
 not independent evidence, because that leader may have diverged. Such followers cannot tip a comparison, or they could
 outvote the last good replica.
 
+What scripts and hooks write is compared continuously (:mod:`raftkv.consensus.repair.running_hash`). A member holds its
+digest back until that comparison has reached the round's entry, so that a majority does not undo results that a leader
+has acknowledged.
+
 Any message may be lost. That leaves a round undecided at some members, and the leader opens another.
 """
 
@@ -23,6 +27,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, TypeAlias
 
 from raftkv.consensus.core import Core
+from raftkv.consensus.repair.running_hash import RunningHash
 from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.consensus.snapshots.manager import Snapshots
 from raftkv.consensus.transport.messages import DigestReport, DigestRequest
@@ -45,6 +50,8 @@ CPU_SHARE: Final = 0.005
 """The largest share of a core that state digests may use. Comparisons are spaced out to respect it, but by no more than
 PERIOD_S.
 """
+HOLD_S: Final = 2.0
+"""The longest time for which a digest waits for a member that does not answer with its running hash."""
 ROUNDS_KEPT: Final = 8
 """The number of recent digest comparisons that are remembered, so that a slow member's late digest still counts."""
 
@@ -101,6 +108,9 @@ class DigestVerifier:
         """The round for which this replica is computing its digest."""
         self._is_unfinished = False
         """Whether the last digest was started but has not produced a result."""
+        self._held: tuple[DigestReport, float] | None = None
+        """This replica's digest until it is sent, and the time at which it is sent in any case."""
+        self.running_hash = RunningHash(core, repair, lambda: bool(self.unresolved))
         self._due: tuple[int, int] | None = None
         self.due_index = 0
         """:meth:`take_digest` must be called right after this entry is applied; 0: none."""
@@ -139,22 +149,36 @@ class DigestVerifier:
         core, digester = self._core, self._digester
         if digester is None:
             return
+        self.running_hash.tick()
         if digester.running:
             digest = digester.poll()
             self._is_unfinished = digest is None
             if digest is not None and self._own in self._rounds and not core.apply_paused:
                 copied = self._snapshots.is_unconfirmed_copy
                 report = DigestReport(*self._own, self._rounds[self._own].index, digest, copied)
-                for peer in self._peers():
-                    core.wire.send(peer, report)
-                self.on_report(core.node_id, report)
-        elif core.is_leader and not core.apply_paused and self._is_due(digester.cpu_s):
+                self._release(is_forced=True)
+                self._held = report, core.monotonic() + HOLD_S
+        elif core.is_leader and not (core.apply_paused or self._held) and self._is_due(digester.cpu_s):
             self.open_round()
+        self._release(is_forced=False)
+
+    def _release(self, *, is_forced: bool) -> None:
+        """Send and count this replica's digest, unless it has to wait for the running hash."""
+        if self._held is None:
+            return
+        core, (report, deadline) = self._core, self._held
+        if core.apply_paused:
+            self._held = None
+        elif is_forced or core.monotonic() >= deadline or self.running_hash.is_compared(report.index):
+            self._held = None
+            for peer in self._peers():
+                core.wire.send(peer, report)
+            self.on_report(core.node_id, report)
 
     def _is_due(self, cpu_s: float) -> bool:
         core = self._core
         elapsed = core.monotonic() - self._last_began
-        if elapsed >= PERIOD_S:
+        if elapsed >= PERIOD_S or (self.running_hash.needs_majority and not self._is_unfinished):
             return True
         rest_s = INTERVAL_AFTER_FAILURE_S if self._is_unfinished else INTERVAL_MIN_S
         if elapsed < max(rest_s, cpu_s / CPU_SHARE) or not (peers := self._peers()):
@@ -171,6 +195,7 @@ class DigestVerifier:
         """
         core = self._core
         self._opened += 1
+        self.running_hash.needs_majority = False
         # Ask for the digest at the leader's last index. No member can have applied beyond it, and the request reaches
         # each member before any later entry does.
         request = DigestRequest(core.term, self._opened, core.log.last_index)
@@ -191,6 +216,7 @@ class DigestVerifier:
         self._last_began = core.monotonic()
         self._round(name, message.index)
         self._due, self.due_index = name, message.index
+        self.running_hash.want(message.index)
         if core.applied == message.index:
             self.take_digest()
 
@@ -211,6 +237,9 @@ class DigestVerifier:
         one.digests[peer] = message.digest
         if message.copied:
             one.copies.add(peer)
+        for member, digest in one.digests.items():
+            if digest == one.digests.get(self._core.node_id):
+                self.running_hash.confirm(member, one.index)
         self._decide(one, is_over=False)
 
     def _round(self, name: tuple[int, int], index: int) -> _Round:
@@ -268,7 +297,7 @@ class DigestVerifier:
         """Discard all digest comparisons after this replica was repaired, because their digests describe the state that
         was replaced.
         """
-        self._repairing, self._own = False, None
+        self._repairing, self._own, self._held = False, None, None
         self._rounds.clear()
 
 

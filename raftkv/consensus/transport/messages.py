@@ -281,6 +281,27 @@ class DigestReport(Struct, frozen=True):
     """
 
 
+class HashRequest(Struct, frozen=True):
+    """Any member to a peer that supports cluster version 11: asks for the hash of the computed writes in the entries after
+    ``after``, up to ``last`` (:mod:`raftkv.consensus.repair.running_hash`).
+    """
+
+    after: int
+    last: int
+    is_disputed: bool
+    """Whether the sender has found that they differ, and needs a comparison of full digests."""
+
+
+class HashReport(Struct, frozen=True):
+    """The reply to a :class:`HashRequest`, for the part of the range that the sender knows. That may be empty."""
+
+    after: int
+    last: int
+    value: int
+    is_acknowledged: bool
+    """Whether the sender proposed these entries, so that clients have received its results."""
+
+
 class Ping(Struct, frozen=True):
     """Any node to a peer that supports cluster version 10: asks for a :class:`Pong`, to measure the round-trip time."""
 
@@ -344,6 +365,8 @@ Message: TypeAlias = (
     | RepairReply
     | DigestRequest
     | DigestReport
+    | HashRequest
+    | HashReport
     | ApplyStatus
     | PlacementReport
     | Ping
@@ -388,6 +411,8 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     31: (FollowerReadReply, "QQQQ"),
     32: (PlacementReport, "64sHB?QQ"),
     33: (RestartedVote, "QQ?"),
+    40: (HashRequest, "QQ?"),
+    41: (HashReport, "QQQ?"),
 }
 """The messages of a fixed size by kind, with the layout of their fields in the order of their declaration."""
 _FIXED: Final = {kind: (made, struct.Struct("!" + layout)) for kind, (made, layout) in _FIXED_KINDS.items()}

@@ -16,10 +16,10 @@ void crc32_init(void)
     }
 }
 
-inline uint32_t crc32_of(Element name)
+inline uint32_t crc32_after(uint32_t before, const char *bytes, Py_ssize_t size)
 {
-    const uint8_t *at = (const uint8_t *)name.at, *end = at + name.size;
-    uint32_t crc = UINT32_MAX;
+    const uint8_t *at = (const uint8_t *)bytes, *end = at + size;
+    uint32_t crc = ~before;
     for (; end - at >= 4; at += 4)
         crc = crc32_tables[3][(crc ^ at[0]) & 255] ^ crc32_tables[2][(crc >> 8 ^ at[1]) & 255] ^
               crc32_tables[1][(crc >> 16 ^ at[2]) & 255] ^ crc32_tables[0][crc >> 24 ^ at[3]];
@@ -27,6 +27,8 @@ inline uint32_t crc32_of(Element name)
         crc = crc >> 8 ^ crc32_tables[0][(crc ^ *at) & 255];
     return ~crc;
 }
+
+inline uint32_t crc32_of(Element name) { return crc32_after(0, name.at, name.size); }
 
 /* ---------------------------------------------------------------- rows */
 static inline uint64_t score_bits(double score)

@@ -55,6 +55,7 @@ static inline Indexes *indexes_of(const Table *table) { return (Indexes *)table-
 
 /* ---------------------------------------------------------------- CRC-32, as in zlib, four bytes at a time */
 void crc32_init(void);
+uint32_t crc32_after(uint32_t before, const char *bytes, Py_ssize_t size);
 uint32_t crc32_of(Element name);
 
 /* ---------------------------------------------------------------- rows */

@@ -1,14 +1,16 @@
 #include "calls.h"
 #include "../../fast/attributes.h"
+#include "../../fast/containers/table.h"
 #include "../../fast/permits.h"
 #include "../../fast/run.h"
 #include "../../fast/streams.h"
 
 enum { COMMAND_STEPS = 370, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
 enum { ARGUMENT_OVERHEAD_BYTES = 48 }; /* as in raftkv/machine/growth.py */
-enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_MEMORY, OPENED_ITEMS }; /* as in program.py */
+enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_MEMORY, OPENED_KEYSPACE, OPENED_ITEMS }; /* as in program.py */
 
 static Attribute room_attribute = {.name = "room"}, grown_attribute = {.name = "grown"}, charges_attribute = {.name = "charges"};
+static Attribute write_hash_attribute = {.name = "write_hash"};
 
 /* ---------------------------------------------------------------- the database */
 /* Return the items of Database._fast_path_args in what `open` returned, or NULL if it returned no database. */
@@ -36,6 +38,29 @@ static int write_room(const Calls *calls, PyObject *memory)
         (void)set_attribute(memory, &room_attribute, room);
     Py_XDECREF(room);
     return !PyErr_Occurred();
+}
+
+/* Do what Keyspace.hash_write does. Return false on an exception. */
+static int hash_write(Calls *calls, const Call *call)
+{
+    if (!calls->has_written) {
+        PyObject **before = attribute_in(PyTuple_GET_ITEM(calls->opened, OPENED_KEYSPACE), &write_hash_attribute);
+        if (!before)
+            return 0;
+        calls->write_hash = (uint32_t)PyLong_AsUnsignedLongMask(*before);
+        calls->has_written = 1;
+    }
+    for (int i = 0; i < call->count; i++)
+        calls->write_hash = crc32_after(calls->write_hash + 1, call->argv[i].at, call->argv[i].size);
+    return 1;
+}
+
+static int store_write_hash(const Calls *calls, PyObject *keyspace)
+{
+    PyObject *hash = PyLong_FromUnsignedLong(calls->write_hash);
+    int stored = hash && !set_attribute(keyspace, &write_hash_attribute, hash);
+    Py_XDECREF(hash);
+    return stored;
 }
 
 /* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python. */
@@ -90,7 +115,9 @@ int detach(Calls *calls)
         result = NULL;
     if (!PyErr_Occurred() && !write_room(calls, PyTuple_GET_ITEM(opened, OPENED_MEMORY)))
         result = NULL;
-    calls->grown = 0;
+    if (calls->has_written && !PyErr_Occurred() && !store_write_hash(calls, PyTuple_GET_ITEM(opened, OPENED_KEYSPACE)))
+        result = NULL;
+    calls->grown = calls->has_written = 0;
     Py_DECREF(opened);
     return result != NULL;
 }
@@ -249,7 +276,8 @@ Outcome execute(Calls *calls, Request *request, Buffer *scratch)
         request->steps += (double)cost;
         if (request->command->writes)
             calls->room -= argument_bytes(request);
-        if (!add_to_journal(calls, cost) || (price->takes_space && !charge(calls, request)))
+        if (!add_to_journal(calls, cost) || (price->takes_space && !charge(calls, request)) ||
+            (request->command->writes && !hash_write(calls, call)))
             outcome = FAILED;
     }
     if (outcome == FAILED && !PyErr_Occurred())

@@ -24,6 +24,8 @@ typedef struct {
     Run run;
     Py_ssize_t grown; /* the bytes to add to the meter, when the database is detached */
     Py_ssize_t room;  /* RequestMemory.room, which is written back then too */
+    uint32_t write_hash; /* Keyspace.write_hash, likewise, if has_written is set */
+    int has_written;
     Price prices[COMMAND_COUNT];
     Buffer journal; /* for a restart: each reply, followed by its command's script_cost as an integer reply */
     size_t journaled, journal_max;

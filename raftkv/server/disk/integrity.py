@@ -51,6 +51,8 @@ class Integrity(Component):
         )
         replica.verifier.enable(self._digester, machine.verifier.interval, takes_part)
         replica.verifier.on_outcome = self._on_outcome
+        replica.verifier.running_hash.write_hash = machine.write_hash
+        replica.verifier.running_hash.on_diverged = self._on_results_differ
         machine.verifier.on_mismatch = self._on_window_mismatch
 
     def attach(self, events: GroupEvents) -> None:
@@ -60,6 +62,14 @@ class Integrity(Component):
     def _on_outcome(self, outcome: Outcome, index: int, digests: Mapping[str, int]) -> None:
         if outcome != "agreed":
             self._log.error(_EVENTS[outcome], index=index, digests=describe(digests))
+
+    def _on_results_differ(self, leader: str, first: int, last: int) -> None:
+        self._log.error(
+            "a script or hook wrote something else here than the leader acknowledged; this replica copies its state",
+            leader=leader,
+            first_index=first,
+            last_index=last,
+        )
 
     def _on_window_mismatch(self, index: int) -> None:
         self._replica.core.count("digest_windows_differed")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
+from zlib import crc32
 
 from raftkv.store.database.loads import ColdLoads
 from raftkv.store.database.savepoint import Savepoint
@@ -36,6 +37,7 @@ class KeyspaceContext:
         "slot_states",
         "snapshot_version",
         "watched_keys",
+        "write_hash",
     )
 
     def __init__(self) -> None:
@@ -83,6 +85,19 @@ class KeyspaceContext:
         """The slots in which prepared transactions hold locks."""
         self.is_locked: Callable[[bytes], bool] = frozenset[bytes]().__contains__
         """Returns whether one of those locks covers a key, which must then neither expire nor be evicted."""
+        self.write_hash = 0
+        """A hash of the computed writes of the current log entry, in their order, or 0 if it has made none."""
+
+    def hash_write(self, words: Iterable[bytes]) -> None:
+        """Add a write that the log does not spell out, such as a script's command, to :attr:`write_hash`.
+
+        Replicas compare the result, so every code path must make the same calls; ``scripting/native/calls.c`` does the
+        same in C. Members of different releases compare it too, so a change needs a new cluster version.
+        """
+        value = self.write_hash
+        for word in words:
+            value = crc32(word, value + 1)  # the increment marks where a word begins
+        self.write_hash = value
 
     def on_rollback(self, *step: Any) -> None:
         """Call a function with some arguments if the open savepoint is rolled back. Whoever changes replicated state other

@@ -71,6 +71,25 @@ def test_a_diverged_replica_is_repaired_under_writes_and_keeps_its_old_snapshot(
         assert set(map(int, call(cluster, place, "SMEMBERS", "written"))) >= set(acknowledged)
 
 
+@pytest.mark.parametrize("leader", [0, pytest.param(1, marks=pytest.mark.soak)], ids=["leader", "follower"])
+def test_a_script_with_other_results_is_caught_without_digests_and_acknowledged_writes_stay(make_cluster, leader):
+    cluster = make_cluster(3, start=False, digest_interval=1_000_000)
+    cluster.may_diverge = True
+    cluster.patches[0] = Patch.of(bugs.skew_scripts)
+    cluster.start_all()
+    cluster.wait_ready()
+    lead(cluster, leader)
+    script = "local key = redis.call('ECHO', 'usual') redis.call('RPUSH', key, 'job') return key"
+    queue = call(cluster, leader, "EVAL", script, 0)
+    assert call(cluster, leader, "LMOVE", queue, "done", "LEFT", "LEFT") == b"job"
+    expected = [0, 1, 1] if queue == b"odd" else [1, 0, 0]
+    wait_until(lambda: [metric(cluster, place, "state_repairs_total") for place in range(3)] == expected, "repairs")
+    assert [metric(cluster, place, "digest_mismatches_total") for place in range(3)] == expected
+    assert "than the leader acknowledged" in cluster.log(expected.index(1))
+    cluster.wait_converged()
+    assert [call(cluster, place, "LRANGE", "done", 0, -1) for place in range(3)] == [[b"job"]] * 3
+
+
 def test_two_diverged_voters_report_a_conflict_and_serve_until_an_operator_chooses(make_cluster):
     cluster = start(make_cluster, 2, [0])
     call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)

@@ -211,7 +211,7 @@ def integrity_metrics() -> tuple[Metric, ...]:
         Metric(
             "raftkv_digest_mismatches_total",
             "counter",
-            "Comparisons in which this replica differed from the majority.",
+            "Comparisons in which this replica differed from the majority, or from acknowledged results.",
             event("digests_diverged"),
         ),
         Metric(

@@ -95,6 +95,7 @@ class Pair:
     def run(self, *args: Argument) -> Any:
         fast, plain = self.fast.run(*args), self.plain.run(*args)
         assert (encode(fast, 3), self.fast.steps) == (encode(plain, 3), self.plain.steps), repr(args)[-2000:]
+        assert self.fast.machine.keyspace.write_hash == self.plain.machine.keyspace.write_hash, repr(args)[-2000:]
         return fast
 
     def eval(self, script: str, *arguments: Argument) -> Any:

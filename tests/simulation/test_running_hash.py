@@ -1,0 +1,189 @@
+"""A script that writes different things on different replicas is caught at once, and acknowledged results stay."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.simulation import pinned
+from raftkv.commands.scripts import runtime
+from raftkv.consensus.repair import running_hash
+from raftkv.consensus.repair.running_hash import PATIENCE_S, HashHistory
+from raftkv.consensus.transport.messages import HashReport, HashRequest
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
+from tests.simulation.repair_cluster import Cluster
+
+ENQUEUE = b"return redis.call('RPUSH', 'queue:' .. redis.call('ECHO', 'usual'), 'job')"
+ONLY_IF_USUAL = b"if redis.call('ECHO', 'usual') == 'usual' then redis.call('SET', 'flag', 1) end"
+
+
+class Skewed(Cluster):
+    """A cluster in which ECHO stands for arithmetic that differs between machines."""
+
+    def __init__(self, nodes):
+        super().__init__(1, nodes, 1_000_000)
+        self.results = {}
+        """What ECHO returns on the members where it is unusual."""
+        self.write(3)
+        self.settle()
+
+    def echo(self, context, argv):
+        machines = ((name, self.members[name].machine) for name in self.results if self.members[name].up)
+        return next((self.results[name] for name, machine in machines if machine.keyspace is context.keyspace), argv[1])
+
+    def call(self, *argv):
+        outcome = []
+        group = encode_group(Group(PLAIN, 0, 1, encode_command(argv)))
+        self.leader().propose(group, lambda result, error: outcome.append(error or result))
+        self.until(outcome.__len__, step=0.001)
+        return outcome[0]
+
+    def counts(self, event):
+        found = {name: member.replica.core.counters.get(event) for name, member in self.members.items() if member.up}
+        return {name: count for name, count in found.items() if count}
+
+    def lists(self, key):
+        running = [member for member in self.members.values() if member.up]
+        return [member.query([b"LRANGE", key, b"0", b"-1"], member.machine.stamp_ms) for member in running]
+
+
+@pytest.fixture
+def make(monkeypatch):
+    def make(nodes=3):
+        group = Skewed(nodes)
+        monkeypatch.setitem(runtime._SPECIAL, b"ECHO", group.echo)
+        return group
+
+    with pinned():
+        yield make
+
+
+def await_repairs(group, members, seconds=2.0):
+    expected = {member.id: 1 for member in members}
+    group.until(lambda: group.counts("state_repairs_completed") == expected, seconds)
+    group.check()
+    assert group.counts("state_repairs_started") == expected
+
+
+@pytest.mark.parametrize("script", [ENQUEUE, ONLY_IF_USUAL], ids=["another key", "no write"])
+def test_a_follower_that_differs_stops_serving_within_a_second(make, script):
+    group = make()
+    group.run(3.0)  # until the members rest
+    victim = group.followers()[0]
+    group.results[victim.id] = b"odd"
+    group.call(b"EVAL", script, b"0")
+    group.until(lambda: victim.replica.core.state_invalid, 0.5, step=0.001)
+    await_repairs(group, [victim])
+
+
+@pytest.mark.parametrize("nodes", [2, 3, 5])
+@pytest.mark.parametrize("with_digests", [False, True])
+def test_the_majority_does_not_undo_what_the_leader_acknowledged(make, nodes, with_digests):
+    group = make(nodes)
+    leader = group.leader()
+    group.results[leader.id] = b"odd"
+    group.call(b"EVAL", b"return redis.call('SET', 'delays', 'the next request')", b"0")
+    group.until(lambda: len(group.counts("running_hashes_agreed")) == nodes, step=0.001)
+    group.call(b"EVAL", ENQUEUE, b"0")
+    assert group.call(b"LMOVE", b"queue:odd", b"done", b"LEFT", b"LEFT") == [b"job"]
+    if with_digests:
+        for member in group.members.values():
+            member.snapshot_s = lambda: 0.001
+        leader.call(leader.replica.verifier.open_round)
+    await_repairs(group, group.followers())
+    assert group.lists(b"done") == [[b"job"]] * nodes
+
+
+def test_three_different_results_end_in_the_leaders(make):
+    group = make()
+    group.results = {name: name.encode() for name in group.ids}
+    group.call(b"EVAL", ENQUEUE, b"0")
+    await_repairs(group, group.followers())
+    assert group.lists(b"queue:" + group.leader().id.encode()) == [[b"job"]] * 3
+
+
+def test_a_former_leaders_results_stay_when_its_successor_has_acknowledged_others(make):
+    group = make()
+    former, others = group.leader(), group.followers()
+    for member in group.members.values():
+        member.replica.verifier.running_hash.takes_part = lambda _peer: False
+    group.results[former.id] = b"odd"
+    group.call(b"EVAL", ENQUEUE, b"0")
+    former.call(former.replica.transfer.start, others[0].id, lambda _error: None)
+    group.until(lambda: group.leader() is others[0])
+    group.call(b"EVAL", ENQUEUE, b"0")
+    for member in group.members.values():
+        member.replica.verifier.running_hash.takes_part = lambda _peer: True
+    await_repairs(group, others)
+    assert group.lists(b"queue:odd") == [[b"job"] * 2] * 3
+
+
+def test_the_majority_serves_again_if_the_leader_dies_before_it_has_repaired_them(make):
+    group = make()
+    leader, followers = group.leader(), group.followers()
+    group.results[leader.id], leader.snapshot_s = b"odd", lambda: 1.0
+    group.call(b"EVAL", ENQUEUE, b"0")
+    group.until(lambda: all(member.replica.core.state_invalid for member in followers), 1.0)
+    group.crash(leader, power=False)
+    group.until(lambda: not any(member.replica.core.apply_paused for member in followers), PATIENCE_S + 1)
+    group.write(2)
+    leader.start()
+    group.until(lambda: group.counts("state_repairs_completed") == {leader.id: 1}, 5.0)
+    group.check()
+    assert group.lists(b"queue:usual") == [[b"job"]] * 3
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_log_that_is_replayed_to_another_result_is_repaired(make, role):
+    group = make()
+    group.call(b"EVAL", ENQUEUE, b"0")
+    group.run(1.0)
+    victim = group.leader() if role == "leader" else group.followers()[0]
+    group.shut_down(victim)
+    group.results[victim.id] = b"odd"
+    victim.start()
+    await_repairs(group, [victim], 4.0)
+    assert group.lists(b"queue:usual") == [[b"job"]] * 3
+
+
+def test_a_script_overwrites_nothing_while_an_operator_has_to_choose(make):
+    group = make(2)
+    leader = group.leader()
+    group.corrupt(leader)
+    leader.call(leader.replica.verifier.open_round)
+    group.until(lambda: all(member.replica.verifier.unresolved for member in group.members.values()))
+    group.call(b"EVAL", b"return redis.call('SET', 'copy', redis.call('GET', 'key:1'))", b"0")
+    group.run(3.0)
+    assert len(group.counts("running_hashes_differed")) == 2
+    assert not group.counts("state_repairs_started")
+    assert len(leader.outcomes) <= 3, "the difference starts comparison after comparison"
+
+
+def test_nothing_is_sent_without_computed_writes(make):
+    group = make()
+    leader, received = group.leader(), set()
+    receive = leader.replica.receive
+    leader.replica.receive = lambda peer, message: (received.add(type(message)), receive(peer, message))
+    group.write(5)
+    group.run(0.5)
+    assert not received & {HashRequest, HashReport}
+    group.call(b"EVAL", ENQUEUE, b"0")
+    group.run(0.5)
+    assert received >= {HashRequest, HashReport}
+    received.clear()
+    group.run(0.5)
+    assert not received & {HashRequest, HashReport}
+
+
+def test_histories_of_different_lengths_agree_on_the_ranges_that_both_know(monkeypatch):
+    monkeypatch.setattr(running_hash, "ENTRIES_KEPT", 4)
+    long, short = HashHistory(0), HashHistory(25)
+    for index in range(1, 31):
+        long.add(index % 2 * index, 20 < index <= 27)
+        if index > 25:
+            short.add(index % 2 * index, is_proposed=False)
+    assert 0 < long.start < 20
+    assert long.report(0, 30) == HashReport(long.start, 20, long.hash_of(long.start, 20), is_acknowledged=False)
+    assert long.report(25, 99) == HashReport(25, 27, short.hash_of(25, 27), is_acknowledged=True)
+    assert long.report(27, 99) == short.report(27, 30)
+    assert short.report(0, 10) == HashReport(25, 25, 0, is_acknowledged=False)
