@@ -116,6 +116,8 @@ HEALTH_PERMITS: Final = since(V11)
 """The leader applies the rules of health before it grants a restart permit."""
 EVENTUAL_CHUNKED_SNAPSHOTS: Final = since(V11)
 """Eventual databases use file format 5."""
+PORTABLE_ARITHMETIC: Final = since(V11)
+"""Scripts give the same results on every processor and with every C library."""
 RUNNING_HASH: Final = since(V11)
 """Members compare a hash of what scripts and hooks write."""
 

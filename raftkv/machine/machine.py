@@ -9,6 +9,7 @@ be discarded and rebuilt (:mod:`raftkv.consensus.repair.apply_recovery`).
 from __future__ import annotations
 
 import math
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -106,7 +107,17 @@ from raftkv.store.dump import dump
 from raftkv.store.extensions import extensions_of, sharding_veto
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.pieces import LARGE_BYTES
-from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, REQUEST_BUDGET, TIERING, TIMED_WAKEUPS, V1, VALUE_PIECES
+from raftkv.versions import (
+    EXTENSIONS,
+    LUA_LOCKS,
+    PORTABLE_ARITHMETIC,
+    REPAIR,
+    REQUEST_BUDGET,
+    TIERING,
+    TIMED_WAKEUPS,
+    V1,
+    VALUE_PIECES,
+)
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
@@ -120,6 +131,8 @@ _PIPELINE_TOO_LARGE: Final = encode(
 )
 _REPLY_LOST: Final = encode(UnknownOutcomeError("internal error: the command may have been applied"), 2)
 _SAME_IN_RESP3: Final = frozenset({str, int, bytes})
+_RUNS_LUA: Final = re.compile(rb"(?<![a-z])(?:eval|evalsha|fcall|hook\.add)(?![a-z])", re.IGNORECASE)
+"""Finds these commands however they are wrapped, and also arguments that only look like them."""
 
 GroupResult: TypeAlias = object
 """The result of applying one group, by kind.
@@ -197,6 +210,8 @@ class StateMachine:
 
         See :mod:`raftkv.server.writes.lineage`.
         """
+        self.has_used_own_arithmetic = False
+        """Whether an entry has made computed writes at a cluster version at which they can depend on the machine."""
         self._digest = StateDigest(self.keyspace)
         self.verifier = DigestVerifier(self._digest, digest_interval)
         self.expired_keys = 0
@@ -328,9 +343,16 @@ class StateMachine:
             raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
         finally:
             runner.stepper = runner.after_command = self._group = None
+        if keyspace.write_hash and entry[1] not in PORTABLE_ARITHMETIC:
+            self.has_used_own_arithmetic = True
         if self.spills and self.tier is not None:
             self.tier.after_entry(self)
         return results
+
+    def may_depend_on_arithmetic(self, entry: bytes) -> bool:
+        """Return whether an entry that is yet to be applied may run Lua code whose results depend on the machine."""
+        has_hooks = self.keyspace.write_gate is not None
+        return entry[1] not in PORTABLE_ARITHMETIC and (has_hooks or _RUNS_LUA.search(entry) is not None)
 
     def _limit_loads(self) -> None:
         """Keep an entry that touches many cold values from having them all in memory at once."""

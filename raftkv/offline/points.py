@@ -36,6 +36,7 @@ from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
+from raftkv.offline.arithmetic import find_change
 from raftkv.offline.backup import info, open_backup, translate_errors
 from raftkv.offline.manifest import MANIFEST
 from raftkv.offline.restorable import is_log, restorable
@@ -526,6 +527,8 @@ def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
                     f"entries {start.index + 1} to {holding.last_index} of {path} are replayed from its log: the "
                     "last ones may never have been committed"
                 )
+                if (change := find_change(directory, files, log, machine, start.index)) is not None:
+                    start.warnings.append(change.description)
                 aborts = Aborts()
                 aborts.add_all(log.beginning_with(ABORT, start.index + 1))
                 start = _apply(start, _log_entries(log, start.index + 1), aborts)

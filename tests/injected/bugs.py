@@ -10,7 +10,7 @@ from chaos.patches import inject
 from persistence.files import OsFiles
 from raftkv import fast
 from raftkv.commands.registry import TABLE
-from raftkv.commands.scripts import runtime
+from raftkv.commands.scripts import arithmetic, runtime
 from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.errors import CommandError
 from raftkv.eventual import contents, store
@@ -134,3 +134,8 @@ def break_eventual_keys():
 
     inject(contents, "visible_value", broken_value)
     inject(store, "encode", lambda operation: 1 / 0 if operation.key == b"unloggable" else encode(operation))
+
+
+def change_fingerprint():
+    """Change the node's arithmetic fingerprint, though not its results."""
+    inject(arithmetic, "_OPERATORS", "return 'another architecture'")

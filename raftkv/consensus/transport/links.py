@@ -83,6 +83,8 @@ class NodeIdentity:
     """The highest cluster version that this node supports."""
     version_limit: int = LATEST
     """The highest cluster version that this node allows the cluster to use."""
+    arithmetic: str = ""
+    """The fingerprint of this machine's arithmetic."""
 
 
 class PeerAdmission(Protocol):
@@ -111,6 +113,8 @@ class PeerInfo:
     """As in :class:`NodeIdentity`; 0 until the member has connected."""
     version_limit: int = 0
     from_version_1: bool = False
+    arithmetic: str = ""
+    """Empty for a release before 0.3.0."""
 
 
 class _InboundProtocol(asyncio.Protocol):
@@ -622,6 +626,7 @@ class Links:
             "supports": me.version,
             "limit": me.version_limit,
             "from_version_1": self.from_version_1,
+            "arithmetic": me.arithmetic,
         }
 
     def _nonce(self) -> str:
@@ -635,8 +640,8 @@ class Links:
         """Record the details in an authenticated peer's handshake. Raises HandshakeError if the peer was removed from
         the cluster, has an unexpected disk id or incarnation, or does not support the current cluster version.
         """
-        client, http, boot, address, disk = (
-            str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk")
+        client, http, boot, address, disk, arithmetic = (
+            str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk", "arithmetic")
         )
         index = hello.get("configuration")
         former = tuple(map(str, reported)) if isinstance(reported := hello.get("former"), list) else ()
@@ -647,7 +652,8 @@ class Links:
         if verdict:
             raise NotAdmittedError(peer, verdict)
         version, limit = versions_of(hello)
-        self.info[peer] = PeerInfo(client, http, boot, address, version, limit, hello.get("from_version_1") is True)
+        from_version_1 = hello.get("from_version_1") is True
+        self.info[peer] = PeerInfo(client, http, boot, address, version, limit, from_version_1, arithmetic)
         if version < (needed := self.cluster_version()):
             self.admission.revoke_handshake(peer)
             raise HandshakeError(

@@ -2,6 +2,7 @@
 
 from raftkv.server.disk.archiver import Archiver, ArchiveState
 from raftkv.server.disk.archiver_setup import make_archiver
+from raftkv.server.disk.arithmetic import MixedArithmetic
 from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups, BackupState, RestoreState
 from raftkv.server.disk.failure import (
     EXIT_DISK,
@@ -38,6 +39,7 @@ __all__ = [
     "DiskMonitor",
     "DiskStatus",
     "Integrity",
+    "MixedArithmetic",
     "MoveHold",
     "RecoveredDisk",
     "ReplayTracker",

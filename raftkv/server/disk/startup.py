@@ -25,6 +25,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import MEMORY, settings_in
 from raftkv.machine.snapshot import StagedSnapshot
 from raftkv.offline.repair import examine, require_other_voter, set_aside
+from raftkv.server.disk.arithmetic import check_directory
 from raftkv.server.disk.logged_version import version_at
 from raftkv.server.disk.tier_storage import MISSING_PACKAGE, TierStorage
 from raftkv.server.memory import effective_settings, tier_limit
@@ -164,6 +165,7 @@ def _open(
         check_intact(log, snapshot.index if snapshot else 0, store)
         if snapshot is not None:
             machine.cluster_version = version_at(snapshot.meta, machine.cluster_version, log)
+        check_directory(directory, log, machine, snapshot.index if snapshot else 0, logs.get_logger("raftkv.server"))
     except BaseException:
         log.close()
         raise

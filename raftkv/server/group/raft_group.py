@@ -20,6 +20,7 @@ from raftkv.server.disk import (
     Backups,
     DiskMonitor,
     Integrity,
+    MixedArithmetic,
     MoveHold,
     RecoveredDisk,
     ReplayTracker,
@@ -218,6 +219,7 @@ class RaftGroup(Component):
             self.database_claims,
             GroupTelemetry(raft, machine, metrics, process.history, log),
             self.integrity,
+            MixedArithmetic(raft.links, machine, log),
             DigestProposer(raft, machine, self._proposer),
             self.archiver,
             self.eventual,  # last: its log must stay open while the others wait, because peers still send operations

@@ -9,6 +9,7 @@ from pathlib import Path
 from persistence.apply_progress import ApplyProgress
 from persistence.directory import IDENTITY, DataDirectory
 from persistence.snapshots import SnapshotMeta, SnapshotWriter
+from raftkv.commands.scripts.arithmetic import fingerprint
 from raftkv.config import Settings
 from raftkv.consensus.appends import DIVERGED
 from raftkv.consensus.core import Timing
@@ -66,6 +67,7 @@ def make_replica(
         directory.disk_id,
         directory.repairs,
         version_limit=settings.max_cluster_version,
+        arithmetic=str(fingerprint()),
     )
     minimum_s = settings.election_timeout_ms / 1000
     raft = RaftNode(
