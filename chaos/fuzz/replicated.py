@@ -180,12 +180,12 @@ class Replicas:
         self.tiered.keyspace.loads.allowance = self.tiered.tier_turn_bytes
         self.tiered.observe(self._notifier, wanted=index % 3 == 0)
         check_equal("a tiered replica replies differently", expected, _apply_as_leader(self.tiered, step, entry, proto))
+        hashes = [machine.keyspace.write_hash for machine in (self.leader, self.follower, self.tiered)]
+        check_equal("the hashes of computed writes differ", [self.observed.keyspace.write_hash] * 3, hashes)
         self.keys_missed = self._tier.keys_read()
         self._spill()
         for argv in step.reads:
             self._compare_read(step, argv, proto)
-        hashes = [machine.write_hash(index) for machine in (self.leader, self.follower, self.tiered)]
-        check_equal("the hashes of computed writes differ", [self.observed.write_hash(index)] * 3, hashes)
         state = state_of(self.observed)
         check_equal("a tiered replica's state differs", state, state_of(self.tiered))
         self._build_indexes(index)

@@ -189,6 +189,7 @@ class Replica:
         self._compact_due = 0.0
         self._leader = self._reported_leader = ""
         self._was_leader = False
+        self._applied_term = 0
         self._started = False
         self.leader_changes = 0
         self._handlers = self._make_handlers()
@@ -532,7 +533,6 @@ class Replica:
             except LogFailedError as error:  # checking first would race with the sync thread
                 done(None, Cause.LOG_FAILED.error(error))
                 return
-            self.verifier.running_hash.proposed_term = core.term
             self._pending.append(_Pending(index, core.term, core.monotonic() + core.timing.request_s, done))
             if not core.peers:
                 core.awaits_disk = True
@@ -563,13 +563,13 @@ class Replica:
             elif payload[0] == CONFIGURATION:
                 result = self.membership.on_applied(index, payload)
             elif payload[0] == ABORT:
+                self.verifier.running_hash.restart(index)  # the record settles a difference, whoever acknowledged
                 self.apply_recovery.apply_abort(index, payload)
         except ApplyPausedError:
             return False
-        if payload[0] == ABORT or index in self.apply_recovery.aborts.by_entry:
-            self.verifier.running_hash.restart(index)  # the record settles this difference, whoever acknowledged
-        else:
-            self.verifier.running_hash.on_applied(index, term)
+        if term != self._applied_term:
+            self._applied_term = term
+            self.verifier.running_hash.on_term(index, term)
         if index == self.verifier.due_index:
             self.verifier.take_digest()
         pending = self._pending
@@ -624,6 +624,7 @@ class Replica:
             self._was_leader = leads
             if leads:
                 self.election.on_elected()
+                self.verifier.running_hash.on_elected()
             self.reads.leadership_changed()
         if leader != self._leader:
             self._leader = leader

@@ -210,6 +210,8 @@ class StateMachine:
 
         See :mod:`raftkv.server.writes.lineage`.
         """
+        self.on_computed_writes: Callable[[int, int], None] = lambda _index, _hash: None
+        """Called with the index of an entry in which scripts or hooks have written, and the hash of those writes."""
         self.has_used_own_arithmetic = False
         """Whether an entry has made computed writes at a cluster version at which they can depend on the machine."""
         self._digest = StateDigest(self.keyspace)
@@ -343,8 +345,9 @@ class StateMachine:
             raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
         finally:
             runner.stepper = runner.after_command = self._group = None
-        if keyspace.write_hash and entry[1] not in PORTABLE_ARITHMETIC:
-            self.has_used_own_arithmetic = True
+        if keyspace.write_hash:
+            self.has_used_own_arithmetic |= entry[1] not in PORTABLE_ARITHMETIC
+            self.on_computed_writes(index, keyspace.write_hash)
         if self.spills and self.tier is not None:
             self.tier.after_entry(self)
         return results
@@ -770,12 +773,6 @@ class StateMachine:
         call.
         """
         return self._digest.full(), self.index
-
-    def write_hash(self, index: int) -> int:
-        """Return the hash of what scripts and hooks wrote in entry ``index``, right after it was applied. It is 0 if they
-        wrote nothing.
-        """
-        return self.keyspace.write_hash if index == self.index else 0
 
     # ------------------------------------------------------------ change listeners
     def listen(self, listener: ChangeListener, *, wanted: bool) -> None:

@@ -178,12 +178,29 @@ def test_nothing_is_sent_without_computed_writes(make):
 def test_histories_of_different_lengths_agree_on_the_ranges_that_both_know(monkeypatch):
     monkeypatch.setattr(running_hash, "ENTRIES_KEPT", 4)
     long, short = HashHistory(0), HashHistory(25)
-    for index in range(1, 31):
-        long.add(index % 2 * index, 20 < index <= 27)
-        if index > 25:
-            short.add(index % 2 * index, is_proposed=False)
-    assert 0 < long.start < 20
-    assert long.report(0, 30) == HashReport(long.start, 20, long.hash_of(long.start, 20), is_acknowledged=False)
-    assert long.report(25, 99) == HashReport(25, 27, short.hash_of(25, 27), is_acknowledged=True)
-    assert long.report(27, 99) == short.report(27, 30)
-    assert short.report(0, 10) == HashReport(25, 25, 0, is_acknowledged=False)
+    for index in range(1, 31, 2):
+        for history in (long, short) if index > 25 else (long,):
+            history.add(index, 7)
+    assert 0 < long.start < 25
+    assert long.hash_of(25, 30) == short.hash_of(25, 30) != short.hash_of(25, 28)
+    assert long.hash_of(27, 28) == 0
+
+
+def test_a_member_that_catches_up_from_a_snapshot_compares_only_what_it_has_applied():
+    with pinned():
+        group = Cluster(1, 3, 1_000_000, snapshot_entries=10, retain_bytes=0, segment_bytes=8192)
+        script = encode_group(Group(PLAIN, 0, 1, encode_command([b"EVAL", ENQUEUE, b"0"])))
+        absent = group.followers()[0]
+        for writes in (1, 250, 1):
+            group.leader().propose(script, lambda _result, _error: None)
+            group.run(1.0)
+            if writes > 1:
+                group.shut_down(absent)
+                group.leader().propose(script, lambda _result, _error: None)
+                group.write(writes)
+                absent.start()
+                group.run(3.0)
+        group.check()
+        assert absent.installed
+        assert absent.replica.core.counters["running_hashes_agreed"]
+        assert not any("running_hashes_differed" in member.replica.core.counters for member in group.members.values())

@@ -59,7 +59,7 @@ class VerifyingMember(SimMember):
         super()._boot()
         verifier = self.replica.verifier
         verifier.enable(DelayedDigester(self), self._interval, lambda peer: self.others[peer].up)
-        verifier.running_hash.write_hash = self.machine.write_hash
+        self.machine.on_computed_writes = verifier.running_hash.on_written
         verifier.running_hash.takes_part = lambda peer: self.others[peer].up
         verifier.on_outcome = self._on_outcome
         self.replica.snapshots.receiver.on_end = self._on_received

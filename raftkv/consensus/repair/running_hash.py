@@ -8,7 +8,7 @@ comparisons of full digests. Any message may be lost, because a range is asked f
 
 Two members compare their ranges in order and never pass a difference, so both stop at the same one. Then:
 
-* If one of them proposed those entries as leader, clients have received its results. The other stops serving and copies
+* If one of them was the leader that proposed those entries, clients have received its results. The other stops serving and copies
   its state, even if a majority differs from it.
 * Otherwise, or if the former leader cannot supply its state, full digests decide by majority
   (:mod:`raftkv.consensus.repair.verification`).
@@ -43,13 +43,10 @@ _SPAN: Final = 1 << 64
 
 
 class HashHistory:
-    """The hashes of the entries after ``start`` and up to ``last``, and which of them this member proposed."""
+    """The hashes of the applied entries after ``start``. Only those with computed writes take time or room."""
 
     def __init__(self, start: int) -> None:
-        self.last = start
         self._indexes, self._sums = array("Q", [start]), array("Q", [0])
-        self._proposed: deque[list[int]] = deque(maxlen=TERMS_KEPT)
-        """Ranges as [after, last], oldest first."""
 
     @property
     def start(self) -> int:
@@ -60,30 +57,11 @@ class HashHistory:
         """The last entry with computed writes, or ``start``."""
         return self._indexes[-1]
 
-    def add(self, value: int, is_proposed: bool) -> None:
-        """Add the entry after ``last``."""
-        self.last = index = self.last + 1
-        if is_proposed:
-            if self._proposed and self._proposed[-1][1] == index - 1:
-                self._proposed[-1][1] = index
-            else:
-                self._proposed.append([index - 1, index])
-        if value:
-            self._indexes.append(index)
-            self._sums.append((self._sums[-1] + value * (2 * index + 1)) % _SPAN)
-            if len(self._sums) > 2 * ENTRIES_KEPT:
-                del self._indexes[:ENTRIES_KEPT], self._sums[:ENTRIES_KEPT]
-
-    def report(self, after: int, last: int) -> HashReport:
-        """Describe the first part of a range that is known, and that was proposed here either wholly or not at all."""
-        after, is_proposed = max(after, self.start), False
-        for begins, ends in self._proposed:
-            if after < ends:
-                is_proposed = after >= begins
-                last = min(last, ends if is_proposed else begins)
-                break
-        last = max(after, min(last, self.last))
-        return HashReport(after, last, self.hash_of(after, last), is_proposed)
+    def add(self, index: int, value: int) -> None:
+        self._indexes.append(index)
+        self._sums.append((self._sums[-1] + value * (2 * index + 1)) % _SPAN)
+        if len(self._sums) > 2 * ENTRIES_KEPT:
+            del self._indexes[:ENTRIES_KEPT], self._sums[:ENTRIES_KEPT]
 
     def hash_of(self, after: int, last: int) -> int:
         """Return the hash of the entries after ``after``, which must not be below ``start``, up to ``last``."""
@@ -111,38 +89,48 @@ class RunningHash:
         self._core = core
         self._repair = repair
         self._has_conflict = has_conflict
-        self.write_hash: Callable[[int], int] = lambda _index: 0
-        """Returns the hash of the entry with this index, which was just applied."""
         self.takes_part: Callable[[str], bool] = lambda _peer: False
         """Returns whether a member is connected, and its release has a running hash."""
         self._history = HashHistory(0)
         self._peers: defaultdict[str, _Peer] = defaultdict(_Peer)
         self._wanted = 0
         self._ask_at = -math.inf
-        self.proposed_term = 0
-        """The last term in which this process proposed an entry."""
+        self._led_terms: deque[int] = deque(maxlen=TERMS_KEPT)
+        self._terms: deque[tuple[int, int]] = deque(maxlen=TERMS_KEPT)
+        """The recent terms, each after the index of the entry that precedes it."""
         self.needs_majority = False
         """Set when a difference appears that full digests have to settle. Whoever starts that comparison clears it."""
         self.on_diverged: Callable[[str, int, int], None] = ignore
         """Called with a leader whose acknowledged results differ from this replica's, and the first and last entry."""
-        repair.on_repaired.append(lambda _source, index: self.restart(index))
 
     # ------------------------------------------------------------ this member's hash
-    def on_applied(self, index: int, term: int) -> None:
-        """Add an entry that was just applied."""
-        if self._history.last != index - 1:
-            self.restart(index - 1)
-        self._history.add(self.write_hash(index), term == self.proposed_term)
+    def on_written(self, index: int, value: int) -> None:
+        """Add the hash of an entry that has made computed writes."""
+        self._history.add(index, value)
+
+    def on_elected(self) -> None:
+        """Note that clients get this process's results for the entries of the current term."""
+        self._led_terms.append(self._core.term)
+
+    def on_term(self, index: int, term: int) -> None:
+        """Note the first entry of a term that this process applies."""
+        self._terms.append((index - 1, term))
 
     def restart(self, index: int) -> None:
         """Vouch only for the entries after ``index``, the last applied one."""
         self._history = HashHistory(index)
         self._peers.clear()
 
-    def _is_ready(self) -> bool:
-        if self._history.last != self._core.applied:  # a snapshot has replaced the state
-            self.restart(self._core.applied)
-        return not self._core.apply_paused
+    def _report(self, after: int, last: int) -> HashReport:
+        """Describe the first part of a range that is known here and lies within one term."""
+        after, has_led = max(after, self._history.start), False
+        for before, term in self._terms:
+            if before > after:
+                last = min(last, before)
+                break
+            has_led = term in self._led_terms
+        last = max(after, min(last, self._core.applied))
+        return HashReport(after, last, self._history.hash_of(after, last), has_led)
 
     # ------------------------------------------------------------ comparing
     def want(self, index: int) -> None:
@@ -161,7 +149,7 @@ class RunningHash:
     def tick(self) -> None:
         """Ask the other members for the ranges that remain to be compared."""
         core = self._core
-        if core.monotonic() < self._ask_at or not self._is_ready():
+        if core.monotonic() < self._ask_at or core.apply_paused:
             return
         last = min(core.applied, max(self._wanted, self._history.last_written))
         for peer, after in self._next_ranges(last).items():
@@ -173,17 +161,16 @@ class RunningHash:
         self.needs_majority |= request.is_disputed and not peer.disputes
         peer.disputes = request.is_disputed
         self.want(request.last)
-        if self._is_ready():
-            self._core.wire.send(name, self._history.report(request.after, request.last))
+        if not self._core.apply_paused:
+            self._core.wire.send(name, self._report(request.after, request.last))
 
     def on_report(self, name: str, report: HashReport) -> None:
-        core, is_ready = self._core, self._is_ready()
-        history, peer = self._history, self._peers[name]
-        if not is_ready or report.after < max(peer.compared, history.start):
+        core, history, peer = self._core, self._history, self._peers[name]
+        if core.apply_paused or report.after < max(peer.compared, history.start):
             return  # the answer to an outdated request
         if report.after == report.last:
             self.confirm(name, report.last)
-        elif report.last > history.last:
+        elif report.last > core.applied:
             return  # the request came from an earlier process
         elif report.value == history.hash_of(report.after, report.last):
             core.count("running_hashes_agreed")
@@ -206,5 +193,5 @@ class RunningHash:
             reason = f"its results differ from those that {name} acknowledged by entry {report.last}"
             self._repair.start([name], report.last, reason, patience_s=PATIENCE_S)
             self.on_diverged(name, report.after + 1, report.last)
-        elif not self._history.report(report.after, report.last).is_acknowledged:
+        elif not self._report(report.after, report.last).is_acknowledged:
             peer.is_disputed = self.needs_majority = True

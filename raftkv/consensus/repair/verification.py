@@ -111,6 +111,7 @@ class DigestVerifier:
         self._held: tuple[DigestReport, float] | None = None
         """This replica's digest until it is sent, and the time at which it is sent in any case."""
         self.running_hash = RunningHash(core, repair, lambda: bool(self.unresolved))
+        snapshots.on_loaded = self.running_hash.restart
         self._due: tuple[int, int] | None = None
         self.due_index = 0
         """:meth:`take_digest` must be called right after this entry is applied; 0: none."""

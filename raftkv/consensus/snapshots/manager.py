@@ -38,6 +38,7 @@ from raftkv.consensus.snapshots.sender import SnapshotSender
 from raftkv.consensus.transport.messages import Entry
 from raftkv.errors import BadValuesError
 from raftkv.replicator import OpenSnapshot
+from raftkv.util.callbacks import ignore
 
 NO_OP: Final = b"\x01"
 """The payload of pysyncobj's no-op entry. It also stands in for the second-to-last entry that a snapshot covers, which
@@ -104,6 +105,8 @@ class Snapshots:
         """The last index of the previous snapshot, if known. That snapshot is the fallback if the newest is corrupt."""
         self.is_unconfirmed_copy = False
         """Whether the state came from a leader's snapshot and no digest comparison has confirmed it since."""
+        self.on_loaded: Callable[[int], None] = ignore
+        """Called with the last index of a snapshot that has replaced the state."""
         self.on_written: Callable[[int, bool], None] | None = None
         self.sender = SnapshotSender(
             core, replication, lambda: self.newest, store.open, self._write_another, background
@@ -265,6 +268,7 @@ class Snapshots:
             core.halt(f"snapshot cannot be loaded: {error!r}")
             raise
         meta = info.meta
+        self.on_loaded(meta.index)
         configuration, payload = unwrap(meta.extra)
         if configuration is not None:
             self._membership.reset(configuration)
@@ -283,6 +287,7 @@ class Snapshots:
         The snapshot covers every entry that this replica has applied. The log is unchanged.
         """
         self._state.adopt(staged)
+        self.on_loaded(info.meta.index)
         self.is_unconfirmed_copy = False
         self.newest, self.previous_index = info, info.meta.index  # no older snapshot is left to fall back on
         configuration, _ = unwrap(info.meta.extra)

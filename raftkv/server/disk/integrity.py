@@ -51,7 +51,7 @@ class Integrity(Component):
         )
         replica.verifier.enable(self._digester, machine.verifier.interval, takes_part)
         replica.verifier.on_outcome = self._on_outcome
-        replica.verifier.running_hash.write_hash = machine.write_hash
+        machine.on_computed_writes = replica.verifier.running_hash.on_written
         replica.verifier.running_hash.on_diverged = self._on_results_differ
         machine.verifier.on_mismatch = self._on_window_mismatch
 

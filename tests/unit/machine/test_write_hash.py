@@ -25,7 +25,7 @@ def hash_after(*commands):
     replica.run("SET", "not", "empty")
     for command in commands:
         replica.run(*command)
-    return replica.machine.write_hash(replica.machine.index)
+    return replica.machine.keyspace.write_hash
 
 
 def hash_of(script):
