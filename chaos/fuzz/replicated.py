@@ -180,8 +180,6 @@ class Replicas:
         self.tiered.keyspace.loads.allowance = self.tiered.tier_turn_bytes
         self.tiered.observe(self._notifier, wanted=index % 3 == 0)
         check_equal("a tiered replica replies differently", expected, _apply_as_leader(self.tiered, step, entry, proto))
-        hashes = [machine.keyspace.write_hash for machine in (self.leader, self.follower, self.tiered)]
-        check_equal("the hashes of computed writes differ", [self.observed.keyspace.write_hash] * 3, hashes)
         self.keys_missed = self._tier.keys_read()
         self._spill()
         for argv in step.reads:
@@ -193,6 +191,8 @@ class Replicas:
             check_same_full_state("a tiered replica's full digest differs", self.observed, self.tiered)
         check_equal("the leader's state differs", state, state_of(self.leader))
         check_equal("the follower's state differs", state, state_of(self.follower))
+        hashes = [machine.keyspace.write_hash for machine in (self.leader, self.follower, self.tiered)]
+        check_equal("the hashes of computed writes differ", [self.observed.keyspace.write_hash] * 3, hashes)
         for database in self.leader.keyspace.databases:
             if database.ledger is not None and not database.is_copy:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
