@@ -29,7 +29,7 @@ X86, ARM = Fingerprint(X86_OPERATORS, "e8383855"), Fingerprint("aefdc055", "e838
 WITHOUT_FMA = X86._replace(library="7c7eeaae")
 SCRIPT = (b"eVal", b"return redis.call('SET', 'key', 10 % 3)", b"0")
 LIBRARY = b"#!lua name=hooks\nredis.register_function('accept', function() return true end)"
-on_x86_linux = pytest.mark.skipif((sys.platform, platform.machine()) != ("linux", "x86_64"), reason="needs x86-64")
+IS_X86_GLIBC = (platform.machine(), platform.libc_ver()[0]) == ("x86_64", "glibc")
 
 
 def entry(version, *argv):
@@ -120,17 +120,15 @@ def test_offline_tools_warn(node, monkeypatch):
     assert "another processor architecture" in from_directory(node.directory, OsFiles()).warnings[-1]
 
 
-@on_x86_linux
-def test_the_probes_do_not_change():
-    assert fingerprint().operators == X86_OPERATORS
+def test_the_probes_of_operators_tell_x86_from_arm():
+    assert fingerprint().operators == X86_OPERATORS or not IS_X86_GLIBC
+    assert fingerprint().operators != X86_OPERATORS or platform.machine() == "x86_64"
 
 
-@on_x86_linux
 def test_the_fingerprint_shows_whether_the_c_library_uses_fma():
-    if platform.libc_ver()[0] != "glibc" or "fma" not in Path("/proc/cpuinfo").read_text(encoding="utf-8").split():
-        pytest.skip("needs glibc and a processor with FMA")
+    has_fma = IS_X86_GLIBC and "fma" in Path("/proc/cpuinfo").read_text(encoding="utf-8").split()
     code = "from raftkv.commands.scripts.arithmetic import fingerprint; print(*fingerprint())"
     environment = os.environ | {"GLIBC_TUNABLES": "glibc.cpu.hwcaps=-FMA,-FMA4,-AVX2"}
     operators, library = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True).split()
     assert operators == fingerprint().operators
-    assert library != fingerprint().library
+    assert library != fingerprint().library or not has_fma
