@@ -214,9 +214,11 @@ def run(seed, profile, nodes=3, *, diverges=True):
     "profile", soak_after(3, ["storm", "crashes", "snapshots", "partitions", "unruly", "transfers"])
 )
 def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile, always_five):
-    results = [run(3 if profile == "crashes" else 1, profile, 3)]  # in most runs a restart cures the replica first
-    if always_five or profile in FIVE_NODE_PROFILES:
-        results.append(run(2, profile, 5))
+    results = [run(2, profile, 5)] if always_five or profile in FIVE_NODE_PROFILES else []
+    for seed in range(1, 9):  # in many runs a restart or a leader's snapshot cures the replica first
+        results.append(run(seed, profile, 3))
+        if any(result.guards["state_repairs_completed"] for result in results):
+            break
     assert [result.violation for result in results] == [""] * len(results)
     assert sum(result.guards["state_repairs_completed"] for result in results)
 

@@ -163,6 +163,7 @@ class RunningHash:
         self.want(request.last)
         if not self._core.apply_paused:
             self._core.wire.send(name, self._report(request.after, request.last))
+            self.tick()  # a follower that has rested may sleep for half an election timeout
 
     def on_report(self, name: str, report: HashReport) -> None:
         core, history, peer = self._core, self._history, self._peers[name]
