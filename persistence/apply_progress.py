@@ -119,6 +119,12 @@ class ApplyProgress:
         return started, (group, command) if stepped == started else None
 
     @property
+    def stepped(self) -> int:
+        """The log index in the last call of :meth:`step`, or 0."""
+        index: int = _INDEX.unpack_from(self._buffer, _STEP_AT)[0]
+        return index
+
+    @property
     def promise(self) -> Promise:
         """The log entry that this replica last reported as failed and promised not to retry. The ``entry`` field is 0
         if the replica has never reported a failure.

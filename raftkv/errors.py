@@ -89,11 +89,11 @@ class LimitError(RefusedError):
 
 class AbortedError(CommandError):
     """The cluster skipped a command, because that command or a similar earlier one raised an unexpected exception while
-    being applied.
+    being applied, or was a script that took too long.
     """
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"internal error: {reason}")
+    def __init__(self, reason: str, *, is_internal: bool = True) -> None:
+        super().__init__(f"internal error: {reason}" if is_internal else reason)
 
 
 class MissingDatabaseError(CommandError):
@@ -239,6 +239,10 @@ class ColdReadError(InvariantError):
     """A value cannot be read from the disk tier, so the state has to be loaded again."""
 
 
+class ScriptInterruptedError(Exception):
+    """This replica has interrupted a slow script in a log entry (:mod:`raftkv.consensus.repair.slow_scripts`)."""
+
+
 class ApplyFailedError(RaftKVError):
     """An unexpected exception (``__cause__``) interrupted applying log entry ``index``. The state may be half changed.
 
@@ -252,6 +256,8 @@ class ApplyFailedError(RaftKVError):
         self.position = position
         self.may_be_local = isinstance(cause, MemoryError | OSError)
         """Whether the failure may be specific to this node, so that other replicas or a retry may succeed."""
+        self.is_interruption = isinstance(cause, ScriptInterruptedError)
+        """Whether the cause is a slow script, and not a fault."""
 
 
 def module_error(text: str) -> CommandError:

@@ -323,6 +323,12 @@ class Replicator(Protocol):
         """
         ...
 
+    def kill_script(self) -> bool:
+        """Have the cluster abort the slow script that this replica has interrupted, unless another replica finishes it
+        first. Return False if there is none.
+        """
+        ...
+
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:
         """Write a snapshot now; ``done`` gets the index that it covers."""
         ...

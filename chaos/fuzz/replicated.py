@@ -28,13 +28,15 @@ from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
-from raftkv.machine.stepper import ABORTED, QUARANTINED
+from raftkv.machine.stepper import ABORTED, QUARANTINED, SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.store.pieces import LARGE_BYTES
 from raftkv.versions import V4, V8
 
 _ABORT_REPLIES: Final = re.compile(
-    "|".join(re.escape(AbortedError(item).message) for item in (ABORTED, QUARANTINED)).encode()
+    "|".join(
+        map(re.escape, (AbortedError(ABORTED).message, AbortedError(QUARANTINED).message, SCRIPT_ABORTED))
+    ).encode()
 )
 """The internal errors that are expected once a case has aborted a command."""
 _NODE_LOCAL: Final = re.compile(rb"USAGE|IDLETIME|FREQ|\bTIME\b", re.IGNORECASE)

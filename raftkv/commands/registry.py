@@ -37,6 +37,7 @@ from raftkv.errors import CommandError
 from raftkv.indexes.collection import Collection
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
+from raftkv.scripting import program
 from raftkv.versions import LATEST, V1
 from raftkv.work import UNLIMITED, Limit, WorkBudget
 
@@ -146,6 +147,7 @@ and the object's name.
 """
 Publish: TypeAlias = Callable[[bytes, bytes, bytes], object]
 """A callback that receives the command name (PUBLISH or SPUBLISH), the channel and the message."""
+Watchdog: TypeAlias = program.Watchdog
 
 
 class Context(msgspec.Struct, eq=False):
@@ -226,6 +228,8 @@ class Context(msgspec.Struct, eq=False):
     """Replaces the log index as the seed of :attr:`rng`."""
     unlocked_reads: UnlockedReads | None = None
     """Set while a part of a transaction across shards is tried, and while it commits."""
+    watchdog: Watchdog | None = None
+    """Times scripts. Without one, only their steps limit them."""
 
     @property
     def db(self) -> Database:

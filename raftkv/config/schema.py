@@ -363,6 +363,13 @@ class SettingsSchema:
         unit="milliseconds",
         runtime=True,
     )
+    script_time_limit_s: int = _setting(
+        60,
+        Integer(1, 31_536_000),
+        "Abort a script, function or hook that has used this much CPU time in one run.",
+        unit="seconds",
+        runtime=True,
+    )
     session_ttl_s: int = _setting(
         3_600,
         Integer(1, 31_536_000),

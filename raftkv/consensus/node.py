@@ -683,6 +683,9 @@ class RaftNode:
         self.replica.apply_recovery.force_abort(index, lambda _result, error: done(error))
         self._schedule_tick()
 
+    def kill_script(self) -> bool:
+        return self.replica.apply_recovery.kill_script()
+
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:
         if self.replica.core.halted:
             done(0, NodeStoppedError(self.replica.core.halted))

@@ -566,6 +566,9 @@ class Replica:
                 self.verifier.running_hash.restart(index)  # the record settles a difference, whoever acknowledged
                 self.apply_recovery.apply_abort(index, payload)
         except ApplyPausedError:
+            if self.apply_recovery.has_interrupted_script:  # proposals wait for a running script, however long it takes
+                for one in self._pending:
+                    one.deadline = self.core.monotonic() + self.core.timing.request_s
             return False
         if term != self._applied_term:
             self._applied_term = term

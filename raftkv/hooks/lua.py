@@ -203,5 +203,5 @@ def _reading_context(ctx: Context, keyspace: Keyspace, database: int, caller: Ca
     inner = Context(
         keyspace, database, ctx.index, version=_version_for(ctx), caller=caller, work=ctx.work, growth=ctx.growth
     )
-    inner.seed, inner.unlocked_reads = ctx.seed, ctx.unlocked_reads
+    inner.seed, inner.unlocked_reads, inner.watchdog = ctx.seed, ctx.unlocked_reads, ctx.watchdog
     return inner

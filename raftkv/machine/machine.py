@@ -23,7 +23,7 @@ import raftkv.commands
 import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
-from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish
+from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, Watchdog
 from raftkv.commands.request_memory import ELEMENT_BYTES
 from raftkv.errors import (
     HOUSEKEEPING,
@@ -237,6 +237,9 @@ class StateMachine:
         self.monitor: Monitor | None = None
         self.on_caught_error: Callable[[str], None] | None = None
         """Counts the errors that scripts catch. Only the node that proposed an entry calls it, so each counts once."""
+        self.watchdog: Watchdog | None = None
+        self.local_watchdog: Watchdog | None = None
+        """These time the scripts in log entries, and those that run on this node alone."""
         self.tier: Tier | None = None
         self.spills = True
         """Whether ``tier`` is called after each entry. A node clears this while tiering is off."""
@@ -390,7 +393,7 @@ class StateMachine:
             quarantine.expect_records(self.index, len(aborted))
         elif on_step is None and not (quarantine.may_concern(entry) or quarantine.refuses(HOUSEKEEPING_COMMAND)):
             return None
-        return Stepper(quarantine, self.stamp_ms, aborted, on_step, self._is_retry)
+        return Stepper(quarantine, entry[1], self.stamp_ms, aborted, on_step, self._is_retry)
 
     def _is_retry(self, kind: int, commands: Sequence[Argv]) -> bool:
         args = commands[0]
@@ -440,6 +443,7 @@ class StateMachine:
         context = Context(keyspace, 0, self.index, None, gate, version, self._publish, self.refused)
         context.growth, context.make_room = runner.growth, runner.after_command and self._limit_writes
         context.out_of_memory, context.monitor, context.follow_ups = runner.full, self.monitor, runner
+        context.watchdog = self.watchdog
         if known is not None:
             context.on_caught_error = self.on_caught_error
         context.native_locks = self.native_locks and self.cluster_version not in LUA_LOCKS
@@ -741,6 +745,7 @@ class StateMachine:
         context = Context(keyspace, 0, self.index, rng, None if self.runner.refusal is None else self.runner)
         context.on_denied, context.monitor, context.on_caught_error = self.refused, self.monitor, self.on_caught_error
         context.applied_index, context.growth = self.applied_index, self.runner.growth
+        context.watchdog = self.local_watchdog
         return context
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:

@@ -10,10 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv
 from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, AbortedError, InvariantError, Position
 from raftkv.machine.batch import ORDER, WAITING, Group, commands_in
 from raftkv.machine.quarantine import DURATION_MS, Quarantine
+from raftkv.rules import versioned
 
 HOUSEKEEPING_COMMAND: Final[Argv] = [b"(EXPIRY)"]
 """The pseudo-command that stands for an entry's expiry work, so that this work can be quarantined like a command."""
@@ -22,10 +25,21 @@ _REQUESTS: Final = frozenset({WAITING, ORDER})
 
 # Sessions store these replies in the replicated state, so changing a text changes the result of replaying a log.
 ABORTED: Final = "the command failed on every replica and was aborted; it had no effect. The server log has the cause"
+SCRIPT_ABORTED: Final = (
+    "the script was aborted by SCRIPT KILL, the time limit or an internal error, and has written nothing. The server log "
+    "has the cause"
+)
 QUARANTINED: Final = (
     f"the command was not executed, because one like it was aborted in the last {DURATION_MS // 60_000} minutes. "
     "See RAFT.QUARANTINE"
 )
+
+
+@versioned
+def _aborted_error(argv: Argv | None, _version: int) -> AbortedError:
+    if argv and unwrap_script(argv)[0].upper() in SCRIPTS:
+        return AbortedError(SCRIPT_ABORTED, is_internal=False)
+    return AbortedError(ABORTED)
 
 
 class Stepper:
@@ -36,6 +50,7 @@ class Stepper:
     def __init__(
         self,
         quarantine: Quarantine,
+        version: int,
         now_ms: int,
         aborted: Sequence[Position],
         on_step: Callable[[Position], None] | None,
@@ -47,6 +62,7 @@ class Stepper:
         lets a retry pass, because its client must get the first reply, not an error that says nothing was done.
         """
         self._quarantine = quarantine
+        self._version = version
         self._now_ms = now_ms
         self._aborted = aborted
         self._on_step = on_step
@@ -115,7 +131,7 @@ class Stepper:
             if position in self._aborted:
                 if argv is not None:
                     self._quarantine.strike(argv, self._now_ms)
-                return AbortedError(ABORTED)
+                return _aborted_error(argv, self._version)
         if any(argv is not None and self._quarantine.refuses(argv) for _, argv in commands):
             return AbortedError(QUARANTINED)
         return None

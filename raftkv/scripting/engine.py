@@ -1,8 +1,9 @@
 """Runs Lua 5.1 scripts deterministically: the same script on the same data has the same effect on every replica.
 
-A script is limited by counted steps and memory, never by time. ``lua/`` holds the library that scripts see, and
+A script is limited by counted steps and memory. ``lua/`` holds the library that scripts see, and
 bytecode.py inserts runtime checks into compiled scripts. Both are part of the meaning of a log entry: changing a cost
-or a single instruction moves the point at which a script is stopped, and needs a new cluster version.
+or a single instruction moves the point at which a script is stopped, and needs a new cluster version. Time is left to
+a :data:`~raftkv.scripting.program.Watchdog`, which cannot change the result of a logged script.
 
 Scripts run in one *shared* Lua state, because creating a state takes milliseconds. The garbage and the stack of that
 state depend on this node's history, so the shared state is never used to decide that a script exceeds the memory or
@@ -38,6 +39,7 @@ from raftkv.scripting.program import (
     Log,
     MemoryBudget,
     Program,
+    Watchdog,
 )
 from raftkv.scripting.values import (
     CHARGE,
@@ -113,7 +115,7 @@ _OK_VALUE: Final = (b"OK", OK)
 
 
 class ScriptStoppedError(LimitError):
-    """A script has used up its steps or its memory."""
+    """A script has used up its steps, its memory or, outside the log, its time."""
 
     def __init__(self, limit: str, digest: str) -> None:
         super().__init__(f"the script was stopped {limit}; what it wrote before stays script: {digest}")
@@ -273,6 +275,9 @@ class Engine:
         """The steps of the last run, the same on every replica. It is kept only if ``steps_max`` was given."""
         self.budget: MemoryBudget | None = None
         """The budget that the next run charges for its heap."""
+        self.watchdog: Watchdog | None = None
+        """Times the next run. Interpreters before cluster version 11 ignore it."""
+        self._is_overdue: Callable[[float], bool] | None = None
         self._is_small = False
         self._heap_bytes = 0
         self._over_budget: LimitError | None = None
@@ -302,7 +307,7 @@ class Engine:
         process.
         """
         self._recorded_bytes = self._lines_logged = self._pending_steps = 0
-        self._resp = 2
+        self._resp, self._is_overdue = 2, None
         # A stored library is examined again at any time, and must declare the same functions.
         if self.budget is not None and self.budget.spare < _SMALL_SPARE_BYTES and not self._examining:
             if not self._is_small:
@@ -357,6 +362,7 @@ class Engine:
             b"may_taken": lambda: self._call_guarded(self._check_acl, self._pop_buffered()),
             b"log": lambda level, text: self._call_guarded(self._write_log, level, text),
             b"seed": lambda: 0 if self._examining else self._command(SEED),
+            b"poll": self._poll,
             b"set_resp": self._set_resp,
             b"refused": lambda text: self.on_refusal(RefusedError(text.decode())),
             b"hold_heap": self._hold_heap,
@@ -416,6 +422,8 @@ class Engine:
             return self._convert(error_reply, text)
         if result[1] == b"host":
             raise MemoryError("Lua could not allocate memory")
+        if result[1] == b"time":
+            return ScriptStoppedError("at the time limit", program.digest.decode())
         refusal, self._over_budget = self._over_budget, None
         if refusal is not None:
             return refusal
@@ -529,6 +537,18 @@ class Engine:
         except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
             self._fault = error
             return b"host", ENDED
+
+    def _poll(self, steps: float, _unused: None) -> bytes | None:
+        """Return why the script must end, if it must. Timing starts at the first call, so a short script reads no clock."""
+        try:
+            if self._is_overdue is not None:
+                return b"time" if self._is_overdue(steps) else None
+            if self.watchdog is not None:
+                self._is_overdue = self.watchdog()
+        except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
+            self._fault = error
+            return b"host"
+        return None
 
     def _check_acl(self, values: list[Any]) -> tuple[Any, ...]:
         args = command_args(values)

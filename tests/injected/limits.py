@@ -6,7 +6,9 @@ import ctypes
 
 from chaos.patches import inject
 from raftkv.consensus import replication
+from raftkv.consensus.repair import slow_scripts
 from raftkv.consensus.transport import lanes
+from raftkv.scripting import engine
 from raftkv.server import http_api
 from raftkv.server.analytics import collector, windows
 from raftkv.server.memory import budget
@@ -31,6 +33,13 @@ def shorten_grpc_timeouts():
 def shorten_minutes(minute_ms):
     """Shorten the minute in which LFU counters decay."""
     inject(budget, "MINUTE_MS", minute_ms)
+
+
+def leave_scripts_to_the_watchdog(first_attempt_s):
+    """Make a plain loop stand for work that is not counted. With 0, every attempt ends within two seconds."""
+    inject(engine, "LIMITS", engine.Limits(steps=2**50))
+    inject(slow_scripts, "STEP_S_MAX", 0.0)
+    inject(slow_scripts, "FIRST_ATTEMPT_S", first_attempt_s)
 
 
 def spread_leaders_sooner():

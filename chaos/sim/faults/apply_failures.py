@@ -2,8 +2,9 @@
 
 ``SIM.BUG key when how attempts member ...`` sets two keys, but fails on the named members. ``when`` says whether it
 fails before, between or after the two writes. ``how`` selects an exception, running out of memory or a process kill.
-Each named member fails its first ``attempts`` attempts to apply the command, or all of them if that is 0. The command
-exists only during a simulation.
+Each named member fails its first ``attempts`` attempts to apply the command, or all of them if that is 0. With ``slow``,
+it stands for a script that takes ``attempts`` times 12 seconds there, or never ends. The command exists only during a
+simulation.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import count
 from random import Random
 from typing import Any, Final
 from unittest import mock
@@ -22,6 +24,7 @@ from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
 from chaos.sim.faults.basic import InjectedFault
 from raftkv.commands.registry import TABLE, Argv, Context
+from raftkv.consensus.repair import slow_scripts
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group
 from raftkv.machine.quarantine import clear_group
@@ -31,8 +34,14 @@ from raftkv.protocol.replies import Reply
 
 NAME: Final = b"SIM.BUG"
 WHEN: Final = ("before", "during", "after")
-HOW: Final = ("exception", "memory", "kill")
+HOW: Final = ("exception", "memory", "kill", "slow")
+WEIGHTS: Final = (3, 1, 1, 0)
+"""How often each is drawn. tests/simulation/test_slow_scripts.py changes that."""
 RESTART_S: Final = 0.2
+SLOW_S: Final = 12
+TIME_LIMIT_S: Final = 60
+LISTEN_S: Final = 0.05
+OPERATOR_S: Final = 0.2
 
 
 @contextmanager
@@ -44,19 +53,52 @@ def buggy_command() -> Iterator[None]:
         member, (_, key, when, how, limit, *victims) = SimMember.running, argv
         assert member is not None
         attempts[member.id, key] += 1
-        fails = member.id.encode() in victims and (not int(limit) or attempts[member.id, key] <= int(limit))
+        is_victim = member.id.encode() in victims
+        fails = is_victim and (not int(limit) or attempts[member.id, key] <= int(limit))
         for moment, suffix in zip(WHEN, (b":1", b":2", None), strict=True):
-            if fails and when == moment.encode():
+            if how == b"slow":
+                if is_victim and when == moment.encode() and context.keyspace is member.machine.keyspace:
+                    _run_for(member, int(limit) * SLOW_S or TIME_LIMIT_S)
+            elif fails and when == moment.encode():
                 raise _failure(member, how.decode())
             if suffix is not None:
                 context.db.set(key + suffix, b"1")
         return 1
 
     try:
-        with mock.patch.dict(TABLE, {NAME: replace(TABLE[b"APPEND"], name=NAME.decode(), function=run, arity=-5)}):
+        with (
+            mock.patch.dict(TABLE, {NAME: replace(TABLE[b"APPEND"], name=NAME.decode(), function=run, arity=-5)}),
+            mock.patch.object(slow_scripts, "LISTEN_S", LISTEN_S),
+        ):
             yield
     finally:
         SimMember.running = None  # otherwise this reference keeps the whole run in memory
+
+
+def _run_for(member: SimMember, seconds: int) -> None:
+    """Call the member's watchdog as a script does. Raises ScriptInterruptedError."""
+    scripts = member.replica.apply_recovery.scripts
+    scripts.cpu_s, scripts.limit_s = count().__next__, TIME_LIMIT_S
+    check = scripts.watch_logged()
+    for _ in range(seconds):
+        check(0)
+
+
+def kill_script(member: SimMember) -> None:
+    """Send SCRIPT KILL to a member."""
+    if member.up:
+        member.call(member.replica.apply_recovery.kill_script)
+
+
+def _follow_runbook(world: SimCluster) -> None:
+    """From now on, abort a script that all members have given up on, if one has restarted and has no record of it."""
+    world.scheduler.after(OPERATOR_S, _follow_runbook, world)
+    leader, members = world.leader(), [world.members[node_id] for node_id in world.ids]
+    reasons = [member.replica.core.apply_paused if member.up else "" for member in members]
+    if leader is not None and any("an earlier process" in reason for reason in reasons):
+        recovery = leader.replica.apply_recovery
+        if all(f"entry {recovery.paused_at}: it failed at" in reason for reason in reasons):
+            leader.call(recovery.force_abort, recovery.paused_at, lambda _result, _error: None)
 
 
 def _failure(member: SimMember, how: str) -> BaseException:
@@ -125,7 +167,7 @@ def bad_command(
     request = BuggyRequest(
         b"%sbug%d" % (tag, len(world.final_checks)),
         rng.choice(WHEN),
-        rng.choices(HOW, (3, 1, 1))[0],
+        rng.choices(HOW, WEIGHTS)[0],
         victims,
         attempts=rng.choice((0, 0, 0, 1, 2)),
         atomic=rng.random() < 0.3,
@@ -133,5 +175,9 @@ def bad_command(
     if rng.random() < 0.8:  # otherwise the third abort would quarantine the command for the rest of the run
         leader.propose(encode_group(clear_group()), lambda _result, _error: None)
     request.send(leader)
+    if request.how == "slow":
+        _follow_runbook(world)
+        if rng.random() < 0.5:
+            world.scheduler.after(rng.uniform(0.0, 3 * LISTEN_S), kill_script, world.members[rng.choice(world.ids)])
     world.final_checks.append(lambda last_leader: request.check(last_leader if holder is None else holder()))
     return InjectedFault(f"{request.how} {request.when} the write on {', '.join(victims)}", tuple(victims))

@@ -42,7 +42,7 @@ class ScriptCommands(Caller[T]):
         return self._call("SCRIPT", "FLUSH", *optional(sync_type), shape=is_ok)
 
     def script_kill(self) -> bool:
-        """Send SCRIPT KILL, which always fails with NOTBUSY. The server aborts a script that exceeds its step limit."""
+        """Abort the slow script that blocks the cluster, even if it has written. Fails with NOTBUSY if there is none."""
         return self._call("SCRIPT", "KILL", shape=is_ok)
 
     def fcall(self, function: Word, numkeys: int, *keys_and_args: Word) -> Any:
@@ -82,5 +82,5 @@ class ScriptCommands(Caller[T]):
         return self._call("FUNCTION", "STATS", shape=report)
 
     def function_kill(self) -> bool:
-        """Send FUNCTION KILL, which always fails with NOTBUSY, like :meth:`script_kill`."""
+        """Send FUNCTION KILL, which does the same as :meth:`script_kill`."""
         return self._call("FUNCTION", "KILL", shape=is_ok)

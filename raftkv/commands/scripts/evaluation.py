@@ -38,9 +38,8 @@ _script_command = partial(command, group="scripting")
 
 
 def not_busy_error() -> CommandError:
-    """Return the NOTBUSY error, which is the only reply to SCRIPT KILL and FUNCTION KILL.
-
-    There is never a script to kill: a script runs to its end before the node executes another client's command.
+    """Return the reply to a SCRIPT KILL or FUNCTION KILL that reaches the state machine, where no other script can be
+    running. The server answers them itself while a script is interrupted (:mod:`raftkv.consensus.repair.slow_scripts`).
     """
     return CommandError("No scripts in execution right now.", code="NOTBUSY")
 
@@ -236,7 +235,7 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
     flags="noscript allow_busy",
     since="2.6.0",
     version=2,
-    summary="Always fails with NOTBUSY: scripts run atomically and are stopped by a step limit.",
+    summary="Abort the slow script or function that blocks this node's log, even if it has written.",
     routing=ANY_SHARD,
 )
 def script_kill(_ctx: Context, _argv: Argv) -> Reply:

@@ -230,7 +230,7 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
     arity=2,
     flags="noscript allow_busy",
     version=2,
-    summary="Always fails with NOTBUSY: functions run atomically and are stopped by a step limit.",
+    summary="The same as SCRIPT KILL.",
     routing=ANY_SHARD,
 )
 def function_kill(_ctx: Context, _argv: Argv) -> Reply:
@@ -301,8 +301,8 @@ def _load_libraries(ctx: Context, library: Library, libraries: dict[bytes, bytes
         memory.require(COMPILER_FACTOR * sum([len(code) for code in libraries.values() if code not in stored]))
     added = sum(map(len, libraries.values())) - sum(map(len, library.functions.values()))
     library.check_room(added, table_bytes_max(ctx.keyspace.job_limits))
-    engine.budget = memory
+    engine.budget, engine.watchdog = memory, ctx.watchdog
     try:
         set_libraries(library, libraries, ctx.version)
     finally:
-        engine.budget = None
+        engine.budget = engine.watchdog = None

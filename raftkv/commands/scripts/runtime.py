@@ -147,7 +147,7 @@ class ScriptRuntime:
         reply: Reply = None
         if (outer := ctx.memory) is None and ctx.keyspace.job_limits is not None:
             ctx.memory = new_budget(ctx)
-        self.engine.budget = ctx.memory
+        self.engine.budget, self.engine.watchdog = ctx.memory, ctx.watchdog
         try:
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
@@ -179,7 +179,7 @@ class ScriptRuntime:
             return reply
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
-            ctx.memory, self.engine.budget = outer, None
+            ctx.memory, self.engine.budget, self.engine.watchdog = outer, None, None
             if self._error_counts:
                 self._report_errors(reply)
 

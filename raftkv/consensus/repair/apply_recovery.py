@@ -10,7 +10,7 @@ replicating and voting, and sends an :class:`ApplyStatus` to the other members u
 
 Before it reports a failure, a replica retries the entry once if the cause may be local (MemoryError, OSError, a killed
 process) or if it does not know which command failed. The retry starts from a rebuilt state and runs one command at a
-time.
+time. A slow script is interrupted, retried and aborted in the same way (:mod:`raftkv.consensus.repair.slow_scripts`).
 
 An abort must never undo an acknowledged write. Two rules ensure that:
 
@@ -43,6 +43,7 @@ from raftkv.consensus.journal import NOTHING_KEPT
 from raftkv.consensus.leadership import LeadershipTransfer
 from raftkv.consensus.repair.aborts import ABORT, AbortRecord, Aborts
 from raftkv.consensus.repair.rebuild import Machine, rebuild
+from raftkv.consensus.repair.slow_scripts import SlowScripts
 from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.snapshots.compaction import Retention
@@ -98,6 +99,9 @@ class ApplyRecovery:
         self.lacks_memory: Callable[[], bool] = lambda: False
         self._makes_room = False
         """Whether the state was discarded for an incoming snapshot."""
+        self.scripts = SlowScripts(core, progress)
+        self._script_at: Position | None = None
+        """The position of the interrupted script, if it is known."""
         self.aborts = Aborts()
         self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
         self.paused_at = 0
@@ -119,6 +123,8 @@ class ApplyRecovery:
         """The indexes of entries that an earlier process started applying but never finished, so that no client can
         have seen their results.
         """
+        self._stepped_at_start = progress.stepped
+        """An entry that is applied stepwise gets no reply before its end is on record."""
         self._applied_before = False
         """Whether the entry that this replica reports as failed may have been applied earlier and acknowledged to a
         client.
@@ -156,6 +162,8 @@ class ApplyRecovery:
             progress.start(0)  # the node halts; a restart must not take that for a crash in this entry
             raise
         progress.finish(index)
+        if index == self.scripts.long_entry:
+            progress.sync()  # or a replay after a power loss could reach the time limit
         return result
 
     def _apply_stepwise(self, index: int, entry: bytes) -> object:
@@ -179,6 +187,7 @@ class ApplyRecovery:
         self._progress.finish(index)
         self._progress.sync()  # otherwise, after a power loss, the file could claim that the process died here
         self._suspect = 0
+        self.scripts.forget()
         return result
 
     def apply_abort(self, index: int, payload: bytes) -> None:
@@ -206,8 +215,12 @@ class ApplyRecovery:
 
     def _on_exception(self, error: ApplyFailedError) -> None:
         index = error.index
-        self._core.count("apply_failures")
         self._progress.start(0)
+        if error.is_interruption:
+            self._on_interruption(error)
+            return
+        self._core.count("apply_failures")
+        self.scripts.forget()
         self._pause(index, "it raised an exception; retrying")
         self._discard()
         self.on_failure(error)
@@ -215,6 +228,39 @@ class ApplyRecovery:
             self._report(index, error.position)
         else:
             self._suspect = index
+
+    def _on_interruption(self, error: ApplyFailedError) -> None:
+        self._progress.step(error.index, *HOUSEKEEPING)  # tells the next process that the entry is unfinished
+        self._core.count("scripts_interrupted")
+        self._suspect, self._script_at = error.index, error.position
+        self._pause(error.index, str(error.__cause__))
+        self.on_event(self._core.apply_paused, error.index)
+        self._discard()
+        self.on_failure(error)
+
+    @property
+    def has_interrupted_script(self) -> bool:
+        """Whether the next entry has a slow script, which this replica has interrupted."""
+        return self.scripts.entry > self._core.applied
+
+    def kill_script(self) -> bool:
+        """Give up on the interrupted script, and return whether there is one."""
+        if self.has_interrupted_script:
+            self.scripts.must_abort = True
+            self.on_event("SCRIPT KILL was received", self.paused_at)
+        return self.has_interrupted_script
+
+    def _decide_on_script(self) -> None:
+        """Report the interrupted script as failed, if it must be aborted and its position is known."""
+        index, scripts = self.paused_at, self.scripts
+        aborted = self.aborts.positions(index)
+        if self._script_at in aborted:  # the leader has not waited for this replica
+            scripts.forget()
+            return
+        same = index, len(aborted)
+        scripts.must_abort |= any((status.failed_entry, status.aborts) == same for status in self._statuses.values())
+        if scripts.must_abort and self._script_at is not None:
+            self._report(index, self._script_at)
 
     def _discard(self) -> None:
         self._is_discarded = self._core.state_invalid = True
@@ -262,6 +308,9 @@ class ApplyRecovery:
         """
         if index <= self._progress.finished:
             return "this replica has applied it before"
+        if index == self.scripts.entry and self._stepped_at_start != index <= self._last_index_at_start:
+            # The record of what was applied may be lost or old, and a script may simply have been faster then.
+            return "" if index in self._first_tried else "an earlier process may have applied it"
         if index <= self._last_index_at_start and index not in self._first_tried:
             ((entry, _, _),) = self._core.log.entries(index, 1)
             return self._unrecorded_apply(entry[1])
@@ -307,9 +356,11 @@ class ApplyRecovery:
         if self._makes_room and is_receiving and not core.is_leader:
             self._rebuild = None
             return
+        if self.has_interrupted_script and self._failure is None:
+            self._decide_on_script()
         is_committed = self.aborts.last_record(self.paused_at) <= core.committed
         if is_committed and not self._is_undecided():
-            if self._restore():
+            if self._restore() and (self._failure is not None or core.monotonic() >= self.scripts.retry_at):
                 self._resume()
             return
         may_abort = is_committed and not self._repair_if_possible() and core.is_leader
@@ -423,6 +474,10 @@ class ApplyRecovery:
 
     def _resume(self) -> None:
         self.on_event("apply resumed", self._core.applied + 1)
+        if self._failure is None and self.has_interrupted_script:
+            self.scripts.allow_more_time()
+        else:
+            self.scripts.forget()
         self.paused_at = self._conflict_at = 0
         self._failure, self._is_discarded, self._makes_room = None, False, False
         self._rebuild, self._rebuild_from, self._rebuild_at = None, NOTHING_KEPT, 0.0

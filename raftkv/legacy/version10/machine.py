@@ -1,7 +1,9 @@
-"""Transactions across shards, and undelivered elements."""
+"""Transactions across shards, undelivered elements and aborted scripts."""
 
 from raftkv.commands import blocking
+from raftkv.errors import AbortedError
 from raftkv.legacy import replaces
+from raftkv.machine import stepper
 from raftkv.machine.shards import transactions
 
 
@@ -14,3 +16,9 @@ def _skip(*_args: object) -> None:
 def _always(*_args: object) -> bool:
     """An undelivered element left the destination of its move, even if the source could not take it."""
     return True
+
+
+@replaces(stepper._aborted_error)
+def _internal_error(*_args: object) -> AbortedError:
+    """Only a failure could abort a script."""
+    return AbortedError(stepper.ABORTED)

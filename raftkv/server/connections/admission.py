@@ -31,6 +31,7 @@ from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.connections.host import ConnectionHost
 
 ONCE: Final = "RAFT.ONCE"
+KILLS: Final = frozenset({"SCRIPT KILL", "FUNCTION KILL"})
 _WATCH_BYTES: Final = 160
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
@@ -223,6 +224,8 @@ def needs_leader(node: ConnectionHost, client: Client, resolved: ResolvedCommand
         return True
     if client.transaction is None:
         command = resolved.command
+        if command.full_name in KILLS:  # catching up would wait for the script
+            return False
         if command.full_name == "CONFIG SET":
             return any(is_shared(name.decode(errors="replace")) for name in resolved.argv[2::2])
         return command.full_name in _CLUSTER_WIDE_COMMANDS or _is_ordered(client, command)

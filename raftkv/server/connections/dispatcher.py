@@ -28,7 +28,7 @@ from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import ARGUMENT_BYTES
-from raftkv.protocol.replies import QUEUED, Reply
+from raftkv.protocol.replies import OK, QUEUED, Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.server.client_state import (
     LINEARIZABLE,
@@ -42,6 +42,7 @@ from raftkv.server.client_state import (
 )
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.admission import (
+    KILLS,
     ONCE,
     admit,
     admit_following,
@@ -278,6 +279,8 @@ class Dispatcher:
         """
         connection, command = self.connection, resolved.command
         tried_since, connection.tried_since = connection.tried_since, None
+        if command.full_name in KILLS and not self.replies and self.node.replicator.kill_script():
+            return self._execute(resolved, lambda *_: OK)  # as a read, it would wait for the script
         if is_cluster_wide(self.node, self.client, command):
             return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, _run_cluster_wide)
         kind = WRITE if command.write else READ

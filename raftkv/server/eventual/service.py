@@ -420,6 +420,7 @@ class EventualDatabases:
             monitor=self._machine.monitor,
             on_caught_error=self._machine.on_caught_error,
             growth=self.runner.growth,
+            watchdog=self._machine.local_watchdog,
         )
 
     def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:

@@ -45,4 +45,6 @@ class GroupTelemetry(Component):
 
 
 def _report_apply_failure(error: ApplyFailedError) -> None:
-    internal_errors.report("apply", error.__cause__ or error, index=error.index, position=error.position or "unknown")
+    if not error.is_interruption:
+        cause = error.__cause__ or error
+        internal_errors.report("apply", cause, index=error.index, position=error.position or "unknown")

@@ -69,6 +69,7 @@ from raftkv.server.writes import (
 )
 from raftkv.store.jobs import table_share
 from raftkv.store.lazy_free import PROCESS_QUEUE
+from raftkv.util.clock import thread_cpu_clock
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -232,6 +233,9 @@ class RaftGroup(Component):
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
         raft.replica.apply_recovery.lacks_memory = self._lacks_memory
+        scripts = raft.replica.apply_recovery.scripts
+        scripts.cpu_s, scripts.limit_s = thread_cpu_clock(), settings.script_time_limit_s
+        machine.watchdog, machine.local_watchdog = scripts.watch_logged, scripts.watch_local
         machine.runner.defer = partial(process.clients.spool.defer, SentReplies(machine, self.forwarder.submit).add)
         machine.monitor = process.account.monitors
         machine.on_caught_error = process.account.count_caught_error

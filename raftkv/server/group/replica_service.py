@@ -40,6 +40,7 @@ class ReplicaService(Component):
     def apply_settings(self, settings: Settings) -> None:
         core = self._raft.replica.core
         core.timing = replace(core.timing, request_s=settings.request_timeout_ms / 1000)
+        self._raft.replica.apply_recovery.scripts.limit_s = settings.script_time_limit_s
         self._raft.replica.placement.configure(settings.zone, settings.leader_priority)
 
     async def start(self) -> None:

@@ -81,4 +81,22 @@ function core.arm_coroutine(thread)
   sethook(thread, first_tick, "", 1 + (spent - spent % 1) * 0.618 % 1 * INTERVAL)
 end
 
+-- ------------------------------------------------------------ the watchdog
+-- Lets the host stop a slow script.
+--
+-- The host is asked when the clock shows a new second. That must not change the script's cost, and the instructions of
+-- the hook count too. So both cases execute the same instructions, and call a function that is not written in Lua.
+-- `count_steps` then needs more of the stack than either call, so neither decides when the stack grows.
+
+local count_steps, time, second = tick, os.time, 0
+local polls = { [true] = rawequal, [false] = host.poll } -- the first returns false
+
+function tick()
+  local now = time()
+  local reason = polls[now == second](spent, nil)
+  second = now
+  if reason then halt(reason) end
+  count_steps()
+end
+
 return core

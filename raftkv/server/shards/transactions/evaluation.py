@@ -87,7 +87,7 @@ class Evaluation:
         self._resolver, self._builder, self._proto = resolver, builder, proto
         self._scratch = _scratch_like(machine.keyspace, now_ms)
         self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, on_denied=machine.refused)
-        self._ctx.publish = self._publish
+        self._ctx.publish, self._ctx.watchdog = self._publish, machine.local_watchdog
         self._ctx.memory = new_budget(Context(machine.keyspace, growth=machine.runner.growth))
         self._changed: dict[KeyRef, None] = {}
         self._declared: Collection[KeyRef] = ()

@@ -171,6 +171,9 @@ class FakeReplicator:
         self.changes.append(change)
         done(None, self.change_error)
 
+    def kill_script(self) -> bool:
+        return False
+
 
 class FakeMachine:
     def __init__(self) -> None:

@@ -1,0 +1,97 @@
+"""SCRIPT KILL and the time limit stop an endless script on real nodes, also after it has written."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from chaos.cluster import wait_until
+from chaos.patches import Patch
+from tests.injected.limits import leave_scripts_to_the_watchdog
+
+ENDLESS = "redis.call('SET', 'written', 1) redis.log(redis.LOG_WARNING, 'looping') while true do end"
+ABORTED = "the script was aborted by SCRIPT KILL"
+
+
+@pytest.fixture
+def watched(make_cluster):
+    def make(nodes=3, first_attempt_s=5.0, **settings):
+        cluster = make_cluster(nodes, start=False, request_timeout_ms=80_000, **settings)
+        patch = Patch.of(leave_scripts_to_the_watchdog, first_attempt_s=first_attempt_s)
+        cluster.patches = dict.fromkeys(range(nodes), patch)
+        cluster.start_all()
+        cluster.wait_ready()
+        return cluster
+
+    return make
+
+
+def client(cluster, place, **options):
+    return redis.Redis(port=cluster.ports[place], socket_timeout=90, retry=Retry(NoBackoff(), 0), protocol=2, **options)
+
+
+def wait_for_loop(cluster, place):
+    wait_until(lambda: "looping" in cluster.members[place].log.read_text(), "the script to start")
+
+
+def test_script_kill_on_a_follower_aborts_only_the_script_of_a_pipeline(watched):
+    cluster = watched(first_attempt_s=0.0)
+    leader = cluster.leader()
+    follower = (leader + 1) % 3
+    db = client(cluster, leader)
+    with pytest.raises(redis.ResponseError, match="NOTBUSY"):
+        db.script_kill()
+    db.execute_command("ACL", "SETUSER", "reader", "on", ">secret", "+get")
+    with ThreadPoolExecutor() as pool:
+        pipeline = db.pipeline(transaction=False).incr("n").eval(ENDLESS, 0).incr("n")
+        replies = pool.submit(pipeline.execute, raise_on_error=False)
+        wait_for_loop(cluster, follower)
+        refused = pool.submit(client(cluster, follower, username="reader", password="secret").script_kill)
+        assert isinstance(refused.exception(), redis.exceptions.NoPermissionError)
+        assert client(cluster, follower).script_kill()
+        first, error, last = replies.result()
+    assert (first, last) == (1, 2)
+    assert ABORTED in str(error)
+    assert db.get("written") is None
+    assert "where=apply" not in cluster.members[leader].log.read_text()
+
+    digest = cluster.wait_converged()
+    cluster.kill(0, 1, 2)
+    cluster.start_all()
+    cluster.wait_ready()
+    assert cluster.wait_converged() == digest
+
+
+def test_the_time_limit_aborts_a_transaction_although_the_leader_is_killed(watched):
+    cluster = watched(script_time_limit_s=1)
+    leader = cluster.leader()
+    follower = (leader + 1) % 3
+    db = client(cluster, follower)
+    db.set("n", 1)
+    with ThreadPoolExecutor() as pool:
+        reply = pool.submit(db.pipeline().incr("n").eval(ENDLESS, 0).execute)
+        wait_for_loop(cluster, leader)
+        wait_for_loop(cluster, follower)
+        cluster.kill(leader)
+        cluster.start(leader)
+        assert isinstance(reply.exception(), redis.ResponseError)
+    cluster.wait_ready()
+    cluster.wait_converged()
+    assert db.mget("n", "written") == [b"1", None]
+    assert db.execute_command("RAFT.QUARANTINE", "LIST")
+
+
+def test_the_time_limit_stops_a_read_only_script_and_one_in_an_eventual_database(watched):
+    cluster = watched(1, eventual="1")
+    db, eventual = client(cluster, 0), client(cluster, 0, db=1)
+    db.config_set("script-time-limit-s", 1)
+    with pytest.raises(redis.ResponseError, match="at the time limit"):
+        db.eval_ro("while true do end", 0)
+    with pytest.raises(redis.ResponseError, match="at the time limit, and has written nothing"):
+        eventual.eval(ENDLESS, 0)
+    assert eventual.get("written") is None
+    assert "interrupted" not in cluster.members[0].log.read_text()

@@ -1,0 +1,115 @@
+"""A watchdog can stop any Lua code, and changes nothing about a script that it lets run."""
+
+from __future__ import annotations
+
+from random import Random
+from unittest import mock
+
+import pytest
+
+from raftkv.errors import ApplyFailedError, LimitError, Position, ScriptInterruptedError, is_definite
+from raftkv.machine.batch import header, plain
+from raftkv.protocol.encoder import encode_command
+from raftkv.scripting import engine
+from raftkv.versions import LATEST, V10
+from tests.unit.scripting.script_replica import Replica
+
+LOOP = "while true do end"
+ENDLESS = [
+    LOOP,
+    f"while true do pcall(function() {LOOP} end) end",
+    f"while true do xpcall(function() {LOOP} end, function() {LOOP} end) end",
+    f"while true do coroutine.resume(coroutine.create(function() {LOOP} end)) end",
+    f"table.sort({{2, 1}}, function() {LOOP} end)",
+    "while true do cjson.decode(cjson.encode({1, 2, 3})) redis.pcall('GET', 'k') end",
+    f"local t = {{}} for i = 1, 30 do t[i] = string.rep('x', 2^20 + i) end {LOOP}",
+]
+
+
+def set_lua_clock(monkeypatch, function):
+    """``os.clock`` makes nearly every call of the step hook ask the host. ``coroutine.running`` makes only the first."""
+    new_lua = engine.new_lua
+
+    def with_clock():
+        lua = new_lua()
+        lua.execute(f"os.time = {function}")
+        return lua
+
+    monkeypatch.setattr(engine, "new_lua", with_clock)
+
+
+@pytest.fixture
+def replica(monkeypatch):
+    set_lua_clock(monkeypatch, "os.clock")
+    return Replica(LATEST)
+
+
+def interrupting():
+    def check(steps):
+        if steps > 8_000_000:
+            raise ScriptInterruptedError
+        return False
+
+    return check
+
+
+@pytest.mark.parametrize("script", ENDLESS)
+def test_a_logged_script_cannot_catch_its_interruption(replica, script):
+    replica.machine.watchdog = interrupting
+    with pytest.raises(ApplyFailedError) as caught:
+        replica.apply([["SET", "k", 1], ["EVAL", script, 0]])
+    assert caught.value.is_interruption
+    assert caught.value.position == Position(0, 1)
+
+
+def test_the_top_level_of_a_library_is_interrupted(replica):
+    replica.machine.watchdog = interrupting
+    with pytest.raises(ApplyFailedError) as caught:
+        replica.run("FUNCTION", "LOAD", f"#!lua name=slow\n{LOOP}")
+    assert caught.value.is_interruption
+
+
+@pytest.mark.parametrize("script", ENDLESS)
+def test_a_read_only_script_gets_an_error(replica, script):
+    machine = replica.machine
+    machine.local_watchdog = lambda: lambda steps: steps > 8_000_000
+    stopped, after = machine.read(0, [[b"EVAL_RO", text.encode(), b"0"] for text in (script, "return 1")], 0, Random(0))
+    assert isinstance(stopped, LimitError)
+    assert "at the time limit" in stopped.message
+    assert after == 1
+
+
+def test_an_entry_of_version_10_is_not_watched(replica):
+    replica.version, replica.machine.watchdog = V10, mock.Mock()
+    assert replica.eval("for i = 1, 1e5 do end return 1") == 1
+    replica.machine.watchdog.assert_not_called()
+
+
+@pytest.mark.parametrize("body", ["", "t[#t + 1] = string.rep('x', 2000 + n)", "deep(n % 300)"])
+def test_asking_the_host_does_not_move_the_step_limit(monkeypatch, body):
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=3_000_000, shared_kib=256))
+    script = f"""
+        local t, n = {{}}, 0
+        local function deep(depth) return depth > 0 and 1 + deep(depth - 1) or 0 end
+        while true do n = n + 1 {body} if n % 7 == 0 then redis.log(redis.LOG_DEBUG, n) end end
+    """
+    found = []
+    for clock in ("os.clock", "coroutine.running"):
+        with monkeypatch.context() as patch, mock.patch("raftkv.commands.scripts.runtime._log") as log:
+            set_lua_clock(patch, clock)
+            replica, check = Replica(LATEST), mock.Mock(return_value=False)
+            replica.machine.watchdog = mock.Mock(return_value=check)
+            assert isinstance(replica.eval(script), LimitError)
+            found.append((log.log.call_count, check.call_count > 10))
+    assert found == [(found[0][0], True), (found[0][0], False)]
+
+
+@pytest.mark.parametrize(
+    ("version", "text"), [(V10, "internal error: the command"), (LATEST, "the script was aborted")]
+)
+def test_the_error_of_an_aborted_script(version, text):
+    argv = [b"EVAL", b"return 1", b"0"]
+    entry = header(1, version) + b"".join(plain(0, 1, [encode_command(argv)]))
+    ((error,),) = Replica(version).machine.apply(1, entry, [Position(0, 0)])
+    assert error.message.startswith(text)
+    assert is_definite(error, argv) == (version == LATEST)
