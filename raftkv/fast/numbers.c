@@ -51,9 +51,8 @@ PyObject *interleave(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssiz
 /* Return the middle of part `number` of the range from -limit to limit. */
 static double middle_of(uint64_t number, double limit)
 {
-    /* The products are stored, because a fused multiply-add would round differently on some replicas. */
-    volatile double low = (double)number * 0x1p-26 * (2 * limit), high = (double)(number + 1) * 0x1p-26 * (2 * limit);
-    volatile double west = low - limit, east = high - limit;
+    double low = (double)number * 0x1p-26 * (2 * limit), high = (double)(number + 1) * 0x1p-26 * (2 * limit);
+    double west = low - limit, east = high - limit;
     return (west + east) / 2;
 }
 
