@@ -21,6 +21,7 @@ PORT ?= 7379
 DATA ?= ./data
 WORKERS ?= 2
 SCALE ?= 1
+ARM_BIN := $(CURDIR)/build/arm/bin
 
 .DEFAULT_GOAL := help
 .SUFFIXES:
@@ -29,7 +30,7 @@ SCALE ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run test test-extended test-docker test-kubernetes check lint types unit docs dist image bench soak sanitize frameworks fuzz \
   lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies downloads programs \
-  test-all all-tests other-builds short-tests short-sanitize short-without-c short-image-python
+  test-all all-tests other-builds short-tests short-sanitize short-without-c short-image-python arm wheels
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{sub("%", "PART", $$1); printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -119,13 +120,13 @@ check: $(TOOLS) lint types unit ## run lint, type checks and unit tests
 docs: $(TOOLS) ## build the manual into build/site; a broken link or anchor fails the build
 	@$(BIN)/mkdocs build --strict --site-dir build/site
 
-dist: $(TOOLS) ## build the last commit's source archive, manylinux wheel and client wheel into dist/
-	@$(BIN)/python -m release.distributions dist
+dist: $(TOOLS) $(if $(ARM),arm) ## build the last commit's source archive, manylinux wheel and client wheel into dist/; ARM=1 adds a cross-compiled aarch64 wheel
+	@$(BIN)/python -m release.distributions dist $(if $(ARM),$(ARM_BIN)/python)
 
 VERSION = $(shell $(PYTHON) -Bc 'import raftkv; print(raftkv.__version__)')
 
-image: ## build the last commit's image, tagged raftkv:VERSION; BASE=IMAGE sets the base image
-	@git archive HEAD | docker build --file docker/Dockerfile --build-arg BASE="$(BASE)" --tag raftkv:$(VERSION) \
+image: ## build the last commit's image, tagged raftkv:VERSION; BASE=IMAGE sets the base image, and PLATFORM=linux/arm64 the architecture
+	@git archive HEAD | docker build --file docker/Dockerfile --build-arg BASE="$(BASE)" --tag raftkv:$(VERSION) $(PLATFORM:%=--platform %) \
 	  $(foreach name,PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST PIP_CERT,--build-arg "$(name)=$$$(name)") -
 
 bench: $(TOOLS) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quick" for a short run
@@ -141,13 +142,16 @@ SOAK_chaos := tests/integration/chaos $(patsubst %,--ignore %,$(SOAK_nemeses))
 SOAK_consensus := tests/integration/consensus tests/integration/persistence
 SOAK_frameworks := tests/integration/frameworks
 SOAK_memory := tests/integration/server/test_full_node.py tests/integration/server/test_full_eventual_node.py
-SOAK_server := tests/integration $(patsubst %,--ignore %,$(SOAK_memory) $(SOAK_shards) tests/integration/chaos $(SOAK_consensus) $(SOAK_frameworks))
+SOAK_arm := tests/integration/platforms
+SOAK_server := tests/integration $(patsubst %,--ignore %,$(SOAK_arm) $(SOAK_memory) $(SOAK_shards) tests/integration/chaos $(SOAK_consensus) $(SOAK_frameworks))
 SOAK_unit := tests --ignore tests/simulation --ignore tests/integration
-SOAK_PARTS := sanitize unit simulator shards transactions models chaos nemeses consensus server memory frameworks python-unit python-processes
+ARM_UNIT_SHARES := 1 2 3 4
+SOAK_PARTS := sanitize unit simulator shards transactions models chaos nemeses consensus server memory frameworks python-unit python-processes \
+  arm $(ARM_UNIT_SHARES:%=arm-unit-%)
 
 soak: $(SOAK_PARTS:%=soak-%) ## run every part of the long tests; with -k, also those after a failed one
 
-soak-%: setup ## run one part: sanitize, unit, simulator, shards, transactions, models, chaos, nemeses, consensus, server, memory, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
+soak-%: setup ## run one part: sanitize, unit, simulator, shards, transactions, models, chaos, nemeses, consensus, server, memory, frameworks, python-unit, python-processes, arm, or arm-unit-1 to arm-unit-4; SCALE=1 multiplies the seeds
 	$(if $(SOAK_$*),,$(error the soak has no part "$*", but these: $(SOAK_PARTS)))
 	@$(TEST_BASE) SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
 
@@ -160,6 +164,15 @@ soak-python-unit: setup
 soak-python-processes: setup
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 tests/integration
 
+# One test at a time, because an emulated node needs a core to keep up with its peers.
+soak-arm: $(TOOLS) arm
+	@ARM_PYTHON=$(ARM_BIN)/python SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SOAK_arm) $(ARGS)
+
+# The quick unit tests under emulation. The parts take the files in turn.
+$(ARM_UNIT_SHARES:%=soak-arm-unit-%): soak-arm-unit-%: arm
+	@$(ARM_BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 1200 -m 'quick and not soak and not native' $(ARGS) \
+	  $$(find tests/unit tests/compatibility -name 'test_*.py' | sort | awk 'NR % $(words $(ARM_UNIT_SHARES)) == $* - 1')
+
 sanitize: $(TOOLS) ## test and fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
 	@SOAK_SCALE=$(SCALE) $(BIN)/python -m tests.sanitize
 
@@ -170,16 +183,31 @@ fuzz: $(TOOLS) ## fuzz the file decoders with EXAMPLES=20000 random inputs per t
 	@RAFTKV_FUZZ_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest tests/unit/persistence/test_decoders_fuzz.py
 
 # uv gets its own virtual environment, so that locking works even when pyproject.toml and the lock file conflict.
-COMPILE = build/uv/bin/uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest \
+UV := build/uv/bin/uv
+COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest \
   --custom-compile-command 'make lock' $(UPGRADE)
 UPGRADE ?= --upgrade
 
-lock: ## upgrade the lock files in requirements/; with UPGRADE= apply only the changes in pyproject.toml
+$(UV):
 	@$(PYTHON) -m venv build/uv
-	@build/uv/bin/python -m pip install --quiet --disable-pip-version-check --upgrade uv
+	@build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv
+
+lock: $(UV) ## upgrade the lock files in requirements/; with UPGRADE= apply only the changes in pyproject.toml
 	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/locked.txt
 	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/lowest.txt --resolution lowest-direct
 	@set -e; for wanted in requirements/frameworks/*.in; do $(COMPILE) $$wanted --output-file $${wanted%.in}.txt; done
+	@$(MAKE) --no-print-directory wheels
+
+# The two exceptions are pure Python.
+WITHOUT_COMPILER = --only-binary :all: --no-binary pysyncobj --no-binary toxiproxy-python --constraint requirements/locked.txt
+WHEEL_PLATFORMS := x86_64-manylinux_2_28 aarch64-manylinux_2_28 aarch64-apple-darwin
+
+wheels: $(UV) ## check that every locked run-time dependency has a wheel for each supported platform and Python
+	@for platform in $(WHEEL_PLATFORMS); do for version in $(SUPPORTED:python%=%); do \
+	  MACOSX_DEPLOYMENT_TARGET=15.0 $(UV) pip install --quiet --dry-run --python build/uv --python-platform $$platform \
+	    --python-version $$version $(WITHOUT_COMPILER) --requirement pyproject.toml --extra all || \
+	    { echo "Python $$version on $$platform cannot install the dependencies without a compiler" >&2; exit 1; }; \
+	done; done
 
 newest: ## run all tests with the newest dependency versions, ignoring the lock file
 	@rm -rf build/newest
@@ -230,6 +258,8 @@ programs:
 docker-dependencies:
 	@BASE="$(BASE)" tests/setup/docker.sh
 
+arm: build/arm/.installed ## install this tree into build/arm, an emulated aarch64 Python; needs Debian, and root for QEMU
+
 # An installation made without a compiler lacks the C extension, so reinstall once a compiler is available.
 system-packages:
 	@command -v gcc >/dev/null || rm -f $(INSTALLED)
@@ -240,7 +270,8 @@ system-packages:
 # An environment of another Python version is replaced, because `venv` would keep its interpreter.
 # The stamp file lets later runs skip the installation until a prerequisite changes.
 INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --upgrade $(LOCK:%=--constraint %)
-$(INSTALLED): pyproject.toml release/extension.py $(LOCK) $(shell find raftkv persistence -name '*.[ch]')
+BUILD_INPUTS := pyproject.toml release/extension.py $(LOCK) $(shell find raftkv persistence -name '*.[ch]')
+$(INSTALLED): $(BUILD_INPUTS)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("raftkv needs Python 3.11 or newer: PYTHON=...")'
 	@echo "installing into $(VENV)"
 	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
@@ -257,4 +288,16 @@ $(TOOLS): $(INSTALLED)
 	@$(BIN)/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
 	  print(*project["optional-dependencies"]["dev"], sep="\n")' >$(VENV)/tools.txt
 	@$(INSTALL) --no-compile --requirement $(VENV)/tools.txt
+	@touch $@
+
+# uv runs at full speed, where pip would be emulated. The name of the C extension includes the architecture, so both
+# builds can be in the tree.
+ARM_INSTALL = $(UV) pip install --quiet --python $(ARM_BIN)/python --no-build-isolation
+build/arm/.installed: $(BUILD_INPUTS) tests/setup/arm.sh | $(UV)
+	@PYTHON=$(PYTHON) tests/setup/arm.sh
+	@echo "installing into build/arm"
+	@$(ARM_INSTALL) $(WITHOUT_COMPILER) setuptools
+	@$(ARM_INSTALL) $(WITHOUT_COMPILER) --requirement pyproject.toml --extra all --extra dev
+	@$(ARM_INSTALL) --no-deps --reinstall --editable .
+	@$(ARM_BIN)/python -P -c 'from raftkv.scripting.native import EXTENSION; assert EXTENSION'
 	@touch $@

@@ -62,6 +62,7 @@ nav:
       - operations/upgrades.md
       - operations/backup.md
       - operations/monitoring.md
+      - operations/arm.md
       - operations/docker.md
       - operations/kubernetes.md
       - operations/operator.md

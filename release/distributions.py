@@ -21,15 +21,18 @@ print(*(module.__file__ for name, module in sys.modules.items() if name.split(".
 """
 
 
-def build_server(source: Path, output: Path) -> None:
-    """Build the source archive, and the wheel from that archive, which proves that the archive is complete."""
+def build_server(source: Path, output: Path, python: str = sys.executable) -> None:
+    """Build the source archive, and the wheel from that archive, which proves that the archive is complete.
+
+    The wheel is for the interpreter ``python``. An emulated one gives a wheel for its architecture.
+    """
     with tempfile.TemporaryDirectory() as scratch:
-        _run_module("build", "--no-isolation", "--outdir", scratch, source)
+        _run_module("build", "--no-isolation", "--outdir", scratch, source, python=python)
         [wheel], [archive] = Path(scratch).glob("*.whl"), Path(scratch).glob("*.tar.gz")
         with zipfile.ZipFile(wheel) as files:  # the extension is optional, so setuptools omits it silently
             if not any(name.endswith(".so") for name in files.namelist()):
                 sys.exit("the C extension did not compile: install a C compiler and the Python headers")
-        _run_module("auditwheel", "repair", "--strip", "--wheel-dir", output, wheel)
+        _run_module("auditwheel", "repair", "--wheel-dir", output, wheel)
         shutil.copy(archive, output)
 
 
@@ -46,17 +49,19 @@ def build_client(source: Path, output: Path) -> None:
         _run_module("build", "--no-isolation", "--wheel", "--outdir", output, scratch)
 
 
-def _run_module(*arguments: str | Path) -> None:
+def _run_module(*arguments: str | Path, python: str = sys.executable) -> None:
     # auditwheel looks for patchelf on the path, and the virtual environment need not be active.
     env = os.environ | {"PATH": os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])}
-    command = [sys.executable, "-m", *arguments]
+    # The linker strips the symbols, because the system's `strip` knows only its own architecture.
+    env["LDFLAGS"] = f"{env.get('LDFLAGS', '')} -s"
+    command = [python, "-m", *arguments]
     done = subprocess.run(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if done.returncode:
         sys.exit(done.stdout)
 
 
-def main(output: Path) -> None:
-    """Write the three files to the directory ``output``."""
+def main(output: Path, *other_pythons: str) -> None:
+    """Write the three files to the directory ``output``, and a further wheel for each of ``other_pythons``."""
     with tempfile.TemporaryDirectory() as scratch:
         archive, source = Path(scratch, "source.tar"), Path(scratch, "source").resolve()
         if subprocess.run(["git", "archive", "--output", archive, "HEAD"], cwd=ROOT, check=False).returncode:
@@ -66,9 +71,10 @@ def main(output: Path) -> None:
         source.mkdir()
         subprocess.run(["tar", "-xf", archive, "-C", source], check=True)
         build_client(source, output)
-        build_server(source, output)
+        for python in (*other_pythons, sys.executable):
+            build_server(source, output, python)
     print(*sorted(output.iterdir()), sep="\n")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), *sys.argv[2:])

@@ -8,6 +8,7 @@
 #   tests/setup/system-packages.sh --bench         also install the servers and build tools for `make bench`
 #   tests/setup/system-packages.sh --frameworks    also install the clients that `make frameworks` runs
 #   tests/setup/system-packages.sh --grpc          also install Go and the generator of the gRPC stubs
+#   tests/setup/system-packages.sh --arm           install only the emulator and the cross compiler for aarch64
 set -euo pipefail
 
 wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc curl:curl protoc:protobuf-compiler node:nodejs"
@@ -19,6 +20,10 @@ fi
 if [ "${1:-}" = --grpc ]; then wanted="$wanted go:golang-go grpc_python_plugin:protobuf-compiler-grpc"; fi
 
 missing=""
+if [ "${1:-}" = --arm ]; then
+  wanted="qemu-aarch64:qemu-user aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu"
+  [ -e /usr/aarch64-linux-gnu/include/stdio.h ] || missing=" libc6-dev-arm64-cross"
+fi
 if [ "${1:-}" = --frameworks ]; then
   # Debian 12's package "cargo" is too old for the crates.
   wanted="$wanted prometheus-redis-exporter:prometheus-redis-exporter cargo:cargo-web go:golang-go"

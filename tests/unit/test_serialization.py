@@ -20,6 +20,7 @@ except MemoryError:
 """
 
 
+@pytest.mark.native
 @pytest.mark.parametrize("name", ["encode_msgpack", "encode_json"])
 def test_a_result_that_does_not_fit_raises_memory_error(name):
     assert subprocess.run([sys.executable, "-c", UNDER_A_LIMIT, name], check=False, timeout=60).returncode == 3
