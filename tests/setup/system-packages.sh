@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs the programs that the integration tests need, if missing: redis-cli and redis-benchmark, which must work
 # unchanged against raftkv; redis-server, the reference for replies; a C compiler for chaos/power; a browser to open
-# the report of a chaos run; curl for the HTTP API; protoc, to check the gRPC stubs; and Node.js, the reference for the
-# patterns of JSON Schema.
+# the report of a chaos run; curl for the HTTP API; protoc, to check the gRPC stubs; Node.js, the reference for the
+# patterns of JSON Schema; and the sources of locales, which must not affect scripts.
 #
 #   tests/setup/system-packages.sh                 install the test dependencies
 #   tests/setup/system-packages.sh --bench         also install the servers and build tools for `make bench`
@@ -39,6 +39,7 @@ done
 for package in $sources; do
   [ -d /usr/share/gocode/src/go.etcd.io/etcd/clientv3 ] || missing="$missing $package"
 done
+[ -n "${1:-}" ] || [ -e /usr/share/i18n/locales/tr_TR ] || missing="$missing locales"
 [ -e /usr/include/stdio.h ] || missing="$missing libc6-dev"
 
 # Debian ships its Python's headers, which C extensions need, in a separate package. Other Pythons include them.
