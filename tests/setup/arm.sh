@@ -38,7 +38,7 @@ ln -s ../aarch64-linux-gnu "$environment/include/aarch64-linux-gnu"
 # pointer authentication and SVE, which are several times slower to emulate.
 cat >"$environment/bin/python" <<END
 #!/bin/sh
-exec qemu-aarch64 -cpu neoverse-n1 -L '$system' -0 '$environment/bin/python' '$system/usr/bin/$python' "\$@"
+exec '$(command -v qemu-aarch64)' -cpu neoverse-n1 -L '$system' -0 '$environment/bin/python' '$system/usr/bin/$python' "\$@"
 END
 chmod +x "$environment/bin/python"
 mkdir -p "$environment/lib/$python/site-packages"

@@ -40,6 +40,7 @@ def test_stems_are_those_of_redis():
 
 @pytest.mark.parametrize("words", [40, pytest.param(5000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("language", stemming.LANGUAGES)
+@pytest.mark.native
 def test_both_builds_of_the_stemmer_agree(language, words):
     pytest.importorskip("Stemmer")
     python, c = (stemming._stemmer(language, is_ascii=is_ascii) for is_ascii in (False, True))
