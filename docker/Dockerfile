@@ -22,6 +22,7 @@ RUN packages="gcc libc6-dev"; \
       -o Dpkg::Options::=--force-unsafe-io $packages >/dev/null
 
 # The dependencies and the extra `all`. These layers stay cached when raftkv changes.
+# The libraries that a wheel bundles are not stripped, because NumPy's then fail to load.
 COPY pyproject.toml requirements/locked.txt ./
 RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools && \
     python3 -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
@@ -31,7 +32,8 @@ RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools
     /tools/bin/pip wheel -q --no-build-isolation --wheel-dir /wheels -r needed.txt && \
     python3 -m venv --without-pip /opt/raftkv && \
     /tools/bin/pip --python /opt/raftkv/bin/python install -q --no-index --no-deps /wheels/* && \
-    find /opt/raftkv -name '*.so*' -exec strip --strip-debug {} +
+    find /opt/raftkv -name '*.so*' -not -path '*.libs/*' -exec strip --strip-debug {} + && \
+    /opt/raftkv/bin/python -I -c 'import numpy'
 
 FROM dependencies AS build
 ARG PIP_CONSTRAINT=/src/locked.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
