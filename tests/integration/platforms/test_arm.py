@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -44,11 +43,6 @@ QUERIES = [
     "TS.RANGE deviations - +",
     "VSIM vectors VALUES 3 1 2 3 WITHSCORES TRUTH",
 ]
-
-
-@pytest.fixture
-def arm_python():
-    return os.environ.get("ARM_PYTHON") or pytest.skip("ARM_PYTHON is not set: run `make soak-arm`")
 
 
 @pytest.fixture
