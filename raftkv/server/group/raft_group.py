@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from persistence.directory import DataDirectory
 from raftkv.config import Settings
+from raftkv.platform.processes import thread_cpu_clock
 from raftkv.server.access import AclReplicator, BootstrapUsers
 from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockingService
@@ -69,7 +70,6 @@ from raftkv.server.writes import (
 )
 from raftkv.store.jobs import table_share
 from raftkv.store.lazy_free import PROCESS_QUEUE
-from raftkv.util.clock import thread_cpu_clock
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
