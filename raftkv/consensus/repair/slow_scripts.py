@@ -10,7 +10,7 @@ connections, and then it does one of two things:
 No clock decides what a script does. It is aborted by a record in the log, once every voter has promised not to run it
 again. If any replica finishes it first, that result stands. So members may differ in speed and in their settings.
 
-Rebuilding is expensive, so a script that its steps will soon stop is not interrupted before the time limit.
+Rebuilding is expensive, so a script whose steps take their usual time is not interrupted before the time limit.
 """
 
 from __future__ import annotations

@@ -302,9 +302,13 @@ class TransactionState:
         aborted = {} if stepper is None else stepper.admit_each(commands)
         if aborted and (order.part.all_or_nothing or len(commands) in aborted):  # the cause may be any of the commands
             aborted = dict.fromkeys(range(len(commands)), aborted[min(aborted)])
+        watchdog = context.watchdog
+        if transaction in self.trials:  # its scripts have ended once, and aborting one now would divide the transaction
+            context.watchdog = None
         replies = self._run(
             context, order, prepared.time_ms, aborted, REPLY_BYTES_MAX, out_of_memory=prepared.out_of_memory
         )
+        context.watchdog = watchdog
         return Outcome("committed", replies, context.now_ms, context.index)
 
     def _abort(self, context: Context, transaction: TransactionId) -> Outcome:

@@ -14,6 +14,7 @@ from raftkv.machine.database_use import count_group
 from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.machine.shards.transaction_orders import Commit, Outcome, Part, Prepare, transaction_group
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.scripting import Engine
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import LATEST, V10
 from tests.unit.commands.json_nodes import to_argv
@@ -286,3 +287,15 @@ def test_a_long_script_must_have_room_to_be_compiled_at_commit(shard):
     limit(shard, MIB)
     with pytest.raises(CommandError, match="OOM"):
         prepare(shard, f"EVALSHA {digest_of(text.encode()).decode()} 1 a")
+
+
+def test_a_script_is_timed_in_its_trial_but_not_once_the_transaction_is_decided(monkeypatch):
+    shard = Participant(False)
+    shard.version = LATEST
+    watchdogs, run = [], Engine.run
+    monkeypatch.setattr(Engine, "run", lambda self, *args: watchdogs.append(self.watchdog) or run(self, *args))
+    watchdog = shard.machine.watchdog = lambda: lambda _steps: False
+    prepare(shard, ["EVAL", INCR, "1", "a"])
+    assert watchdogs[0] is watchdog
+    assert commit(shard) == b":1\r\n"
+    assert watchdogs[-1] is None
