@@ -50,10 +50,8 @@ from raftkv.scripting.bytecode import (
 _ARITHMETIC: Final = frozenset({*range(_ADD, _UNM + 1), _FORPREP})
 _EXACT: Final = 2.0**52
 """If a dividend and an integer divisor are both below this, the product in ``%`` is an integer that a double holds."""
-_NOT_PLAIN: Final = [
-    bytecode.stored_constant(name) for name in b"setmetatable pcall xpcall coroutine _G load loadstring".split()
-]
-"""The globals through which a script can set a metatable or catch an error."""
+_NOT_PLAIN: Final = re.compile(rb"\0\0(?:setmetatable|x?pcall|coroutine|_G|load(?:string)?)\0")
+"""The globals through which a script can set a metatable or catch an error, as constants in a dump."""
 _MARKER: Final = b"(unfolded)"
 """A second operand that keeps the compiler from evaluating ``%`` or ``^``. It is removed from the bytecode."""
 _TOKENS: Final = re.compile(
@@ -69,7 +67,7 @@ _TOKENS: Final = re.compile(
 @versioned
 def instrument(version: int, dump: bytes, is_nested: bool = False) -> bytes | None:
     """Like :func:`bytecode.instrument`. ``is_nested`` is for ``loadstring``, whose code can get any value."""
-    is_general = is_nested or any(name in dump for name in _NOT_PLAIN)
+    is_general = is_nested or _NOT_PLAIN.search(dump)
     return bytecode.instrument(version, dump, _GeneralFunction if is_general else _PlainFunction)
 
 
@@ -84,8 +82,6 @@ def without_folding(code: bytes, dump: bytes) -> bytes | None:
         operators += bool(token["operator"] or token["variable"])
         return b'%b"%b"%b' % (token[0], _MARKER, token[0]) if token["operator"] else token[0]
 
-    if b"%" not in code and b"^" not in code:
-        return None
     rewritten = _TOKENS.sub(rewrite, code)
     return None if not operators or operators == _operators_in(_Function(dump, len(_HEADER))) else rewritten
 

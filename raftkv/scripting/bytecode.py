@@ -145,7 +145,7 @@ def _removal_if_nil(_version: int, register: int, removal_guard: Callable[[], li
     return [_abc(_TEST, register, 0, 1), _abx(_JMP, 0, _NO_JUMP + len(guard)), *guard]
 
 
-def stored_constant(value: bytes | float) -> bytes:
+def _stored_constant(value: bytes | float) -> bytes:
     """Return a constant in the format of ``string.dump``."""
     if isinstance(value, bytes):
         return b"\x04%b%b\0" % (_SIZE.pack(len(value) + 1), value)
@@ -413,7 +413,7 @@ class _Function:
                 struct.pack(f"<Bi{len(self._code)}I", self._registers, len(self._code), *self._code),
                 _INT.pack(len(self._constant_types) + len(self._added)),
                 self._constants,
-                *map(stored_constant, self._added),
+                *map(_stored_constant, self._added),
                 _INT.pack(len(self._children)),
                 *[child.guarded(version) for child in self._children],
                 struct.pack(f"<i{len(self._lines)}ii", len(self._lines), *self._lines, len(self._locals)),

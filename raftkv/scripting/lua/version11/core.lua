@@ -30,12 +30,14 @@ environment["(numeral)"] = function(value)
   if type(value) == "string" then spend(CONVERSION_STEPS + #value / BYTES_PER_STEP) end
 end
 
+local find = string.find
+
 function core.compile(code, name, is_nested)
   if sub(code, 1, 1) == "\27" then return nil, "bytecode is not accepted" end
   local plain, message = loadstring(code, name)
   if not plain then return nil, message end
   local dump = string.dump(plain)
-  local unfolded = host.without_folding(code, dump)
+  local unfolded = (find(code, "%", 1, true) or find(code, "^", 1, true)) and host.without_folding(code, dump)
   if unfolded then
     plain = loadstring(unfolded, name)
     dump = plain and string.dump(plain)
