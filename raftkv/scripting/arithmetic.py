@@ -27,7 +27,6 @@ from raftkv.scripting.bytecode import (
     _DIV,
     _EQ,
     _FORPREP,
-    _HEADER,
     _JMP,
     _LOADK,
     _LT,
@@ -67,8 +66,7 @@ _TOKENS: Final = re.compile(
 @versioned
 def instrument(version: int, dump: bytes, is_nested: bool = False) -> bytes | None:
     """Like :func:`bytecode.instrument`. ``is_nested`` is for ``loadstring``, whose code can get any value."""
-    is_general = is_nested or _NOT_PLAIN.search(dump)
-    return bytecode.instrument(version, dump, _GeneralFunction if is_general else _PlainFunction)
+    return bytecode.instrument(version, dump, _GeneralFunction if is_nested else _PlainFunction)
 
 
 def without_folding(code: bytes, dump: bytes) -> bytes | None:
@@ -83,7 +81,7 @@ def without_folding(code: bytes, dump: bytes) -> bytes | None:
         return b'%b"%b"%b' % (token[0], _MARKER, token[0]) if token["operator"] else token[0]
 
     rewritten = _TOKENS.sub(rewrite, code)
-    return None if not operators or operators == _operators_in(_Function(dump, len(_HEADER))) else rewritten
+    return None if not operators or operators == _operators_in(_Function.parse(dump)) else rewritten
 
 
 def _operators_in(function: _Function) -> int:
@@ -223,6 +221,10 @@ class _PlainFunction(_GeneralFunction):
     """
 
     has_metamethods = False
+
+    @classmethod
+    def parse(cls, dump: bytes) -> _Function:
+        return _GeneralFunction.parse(dump) if _NOT_PLAIN.search(dump) else super().parse(dump)
 
     def _operand_guards(self, version: int) -> dict[int, list[int]]:
         self._counters = self._find_counters()

@@ -78,7 +78,7 @@ def instrument(version: int, dump: bytes, kind: type[_Function]) -> bytes | None
     if (simple := _without_tail_calls(version, dump, kind)) is not None:
         return simple
     try:
-        return _HEADER + kind(dump, len(_HEADER)).guarded(version)
+        return _HEADER + kind.parse(dump).guarded(version)
     except _TooComplexError:
         return None
 
@@ -182,6 +182,11 @@ class _Function:
         self._added: dict[bytes | float, int] = {}
         self._captured: set[int] = set()
         self._ops = self._opcodes()
+
+    @classmethod
+    def parse(cls, dump: bytes) -> _Function:
+        """Return the main function of a dump."""
+        return cls(dump, len(_HEADER))
 
     def _read_constants(self, dump: bytes, at: int) -> int:
         (count,) = _INT.unpack_from(dump, at)
