@@ -237,6 +237,13 @@ def leader_priority(node):
 
 
 @check
+def script_time_limit_s(node):
+    node.set(script_time_limit_s=1)
+    slow_for_its_steps = "local digits = string.rep('1', 1e6) while true do tonumber(digits) end"
+    assert "at the time limit" in node.do("EVAL_RO", slow_for_its_steps, 0)[1]
+
+
+@check
 def request_timeout_ms(node):
     """The nodes start with a one-hour timeout, so a component that keeps the old value hangs or reports
     another cause.
