@@ -13,6 +13,7 @@ from raftkv.server import http_api
 from raftkv.server.analytics import collector, windows
 from raftkv.server.memory import budget
 from raftkv.server.shards import spreading
+from raftkv.server.shards.transactions import readiness
 from raftkv.server.writes import ClusterVersion
 
 M_MMAP_THRESHOLD = -3
@@ -40,6 +41,11 @@ def leave_scripts_to_the_watchdog(first_attempt_s):
     inject(engine, "LIMITS", engine.Limits(steps=2**50))
     inject(slow_scripts, "STEP_S_MAX", 0.0)
     inject(slow_scripts, "FIRST_ATTEMPT_S", first_attempt_s)
+
+
+def reserve_elements_longer():
+    """Keep other waiters from overtaking a woken one whose pop is slow."""
+    inject(readiness, "RESERVE_S", 60)
 
 
 def spread_leaders_sooner():

@@ -8,8 +8,13 @@ from contextlib import ExitStack
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
+from chaos.shards import ShardedCluster
 from raftkv.admin.connection import ReplyError
 from raftkv.admin.resp import encode
+from tests.injected.limits import reserve_elements_longer
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.ports import free_ports
 
 
 @pytest.fixture(params=[(0, 1), (1, 0), (1, 1)], ids=["local-remote", "remote-local", "one-shard"])
@@ -107,11 +112,11 @@ def test_a_wrong_type_is_an_error_at_first_and_is_ignored_while_waiting(proxy, a
     assert proxy.read() == [apart[0], b"job"]
 
 
-def test_the_longest_waiter_of_all_nodes_is_served_and_waiting_logs_nothing(sharded, admin, other, apart):
+def test_waiting_logs_nothing(sharded, admin, other, apart):
     with ExitStack() as stack:
-        workers = [stack.enter_context(sharded.connect_proxy(number % 2)) for number in range(6)]
-        for number, worker in enumerate(workers):
-            block(worker, (admin, other)[number % 2], "BLPOP", *apart, 0)
+        workers = [stack.enter_context(sharded.connect_proxy(number)) for number in range(2)]
+        for worker, observer in zip(workers, (admin, other), strict=True):
+            block(worker, observer, "BLPOP", *apart, 0)
 
         def is_log_idle():
             before = [shard.applied(0) for shard in sharded.shards]
@@ -119,9 +124,25 @@ def test_the_longest_waiter_of_all_nodes_is_served_and_waiting_logs_nothing(shar
             return before == [shard.applied(0) for shard in sharded.shards]
 
         wait_until(is_log_idle, "no shard logs anything", 10)
+        for key in apart:
+            other.request("RPUSH", key, "job")
+        assert sorted(worker.read() for worker in workers) == sorted([key, b"job"] for key in apart)
+
+
+def test_the_longest_waiter_of_all_nodes_is_served(tmp_path):
+    with ExitStack() as stack:
+        sharded = ShardedCluster(tmp_path, ports=free_ports, proxy=True, fsync="no", **SHORT_SEGMENTS)
+        for _ in range(2):
+            stack.callback(kill_cluster, shard := sharded.prepare())
+            shard.patches[0] = Patch.of(reserve_elements_longer)
+        sharded.start(2)
+        keys = [sharded.key_in(shard, "queue").encode() for shard in (0, 1)]
+        admin, other, *workers = (stack.enter_context(sharded.connect_proxy(number % 2)) for number in range(8))
         for number, worker in enumerate(workers):
-            other.request("RPUSH", apart[number // 3], number)
-            assert worker.read() == [apart[number // 3], b"%d" % number]
+            block(worker, (admin, other)[number % 2], "BLPOP", *keys, 0)
+        for number, worker in enumerate(workers):
+            other.request("RPUSH", keys[number // 3], number)
+            assert worker.read() == [keys[number // 3], b"%d" % number]
 
 
 def test_one_element_does_not_wake_all_waiters(sharded, admin, apart):
