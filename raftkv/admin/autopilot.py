@@ -151,13 +151,16 @@ def observe(nodes: Sequence[Endpoint]) -> ShardState:
     if not survey.reports:
         return ShardState(errors=errors, health=survey.health)
     leader, view = survey.leader, survey.view
+    voters = tuple(item["node"] for item in view.members if item["voter"])
+    desired = tuple(item.partition("=")[0] for item in view.autopilot.get("desired", ()))
+    is_current = set(voters) == set(desired)  # the last change may end between the two requests
     return ShardState(
         leader=leader.status["node"] if leader else "",
         cluster_version=view.status.get("cluster_version", 0),
-        voters=tuple(item["node"] for item in view.members if item["voter"]),
+        voters=voters,
         learners=tuple(item["node"] for item in view.members if not item["voter"]),
-        desired=tuple(item.partition("=")[0] for item in view.autopilot.get("desired", ())),
-        settled=bool(leader and view.autopilot.get("settled")),
+        desired=desired,
+        settled=bool(leader and view.autopilot.get("settled")) and is_current,
         waiting=view.autopilot.get("waiting", "") if leader else "there is no leader",
         restarting=view.autopilot.get("restarting", ""),
         client_addresses=tuple(filter(None, (item["client_address"] for item in view.members))),
