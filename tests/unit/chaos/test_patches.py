@@ -24,6 +24,7 @@ ARGUMENTS = {
     "ahead_ms": 1,
     "divisor": 2,
     "fails": True,
+    "first_attempt_s": 1,
     "flag": "flag",
     "folder": "folder",
     "gate": "gate",
