@@ -5,51 +5,52 @@ IEEE 754 fixes the results of ``+``, ``-``, ``*`` and ``/``. This module covers 
 - The sign of a new NaN depends on the processor. A result that may be one is replaced by the NaN of x86-64.
 - C compilers for ARM fuse the multiplication and subtraction in ``a - floor(a / b) * b``, Lua's ``%``. They become
   separate instructions, unless the product is known to be exact.
-- ``^`` calls the C library, so it is redirected to lua/version11/standard.lua.
+- ``^`` calls the C library, so it is redirected to lua/version11/math.lua.
 - Lua's compiler evaluates ``%`` and ``^`` of two constants by itself, which :func:`without_folding` prevents.
 - An operand may be a numeral of any length, whose conversion is charged.
 - The iterator of ``ipairs`` converts its index to an integer, so scripts get one that checks it. Loops need no check.
+
+A guard is omitted where ranges.py proves that it has nothing to do.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from bisect import bisect_right
 from typing import Final
 
 from raftkv.rules import versioned
 from raftkv.scripting import bytecode
-from raftkv.scripting.bytecode import (
-    _ADD,
-    _CALL,
-    _CONSTANT,
-    _DIV,
-    _EQ,
-    _FORPREP,
-    _JMP,
-    _LOADK,
-    _LT,
-    _MOD,
-    _MOVE,
-    _MUL,
-    _NO_JUMP,
-    _NUMBER,
-    _POW,
-    _SUB,
-    _TFORLOOP,
-    _UNM,
-    _abc,
-    _abx,
-    _Function,
-    _if_set,
-    _target,
+from raftkv.scripting.bytecode import _NUMBER, _Function
+from raftkv.scripting.opcodes import (
+    ADD,
+    CALL,
+    CONSTANT,
+    DIV,
+    EQ,
+    FORPREP,
+    LOADK,
+    LT,
+    MOD,
+    MOVE,
+    MUL,
+    POW,
+    SUB,
+    TFORLOOP,
+    UNM,
+    abc,
+    abx,
+    if_set,
+    jump_target,
+    operands_of,
+    skip,
+    when,
 )
+from raftkv.scripting.ranges import EXACT, RangeAnalysis, is_exact_divisor
 
-_ARITHMETIC: Final = frozenset({*range(_ADD, _UNM + 1), _FORPREP})
-_EXACT: Final = 2.0**52
-"""If a dividend and an integer divisor are both below this, the product in ``%`` is an integer that a double holds."""
-_NOT_PLAIN: Final = re.compile(rb"\0\0(?:setmetatable|x?pcall|coroutine|_G|load(?:string)?)\0")
+_ARITHMETIC: Final = frozenset({*range(ADD, UNM + 1), FORPREP})
+_SETS_METATABLES: Final = re.compile(rb"\0\0(?:setmetatable|_G|load(?:string)?)\0")
+_CATCHES: Final = re.compile(rb"\0\0(?:x?pcall|coroutine)\0")
 """The globals through which a script can set a metatable or catch an error, as constants in a dump."""
 _MARKER: Final = b"(unfolded)"
 """A second operand that keeps the compiler from evaluating ``%`` or ``^``. It is removed from the bytecode."""
@@ -85,22 +86,13 @@ def without_folding(code: bytes, dump: bytes) -> bytes | None:
 
 
 def _operators_in(function: _Function) -> int:
-    return function._ops.count(_MOD) + function._ops.count(_POW) + sum(map(_operators_in, function._children))
-
-
-def _skip(count: int) -> int:
-    return _abx(_JMP, 0, _NO_JUMP + count)
-
-
-def _when(op: int, left: int, right: int, block: list[int], *, holds: bool = True) -> list[int]:
-    """Return instructions that run ``block`` if a comparison has the result ``holds``."""
-    return [_abc(op, not holds, left, right), _skip(len(block)), *block]
+    return function._ops.count(MOD) + function._ops.count(POW) + sum(map(_operators_in, function._children))
 
 
 class _GeneralFunction(_Function):
     """A function whose operands may have metamethods, so only the original instruction may operate on unknown ones."""
 
-    rewritten = _Function.rewritten | _ARITHMETIC | {_TFORLOOP}
+    rewritten = _Function.rewritten | _ARITHMETIC | {TFORLOOP}
     has_metamethods = True
 
     def _insert_guards(self, version: int) -> None:
@@ -113,75 +105,85 @@ class _GeneralFunction(_Function):
         registers = set()  # used if an operand cannot name the constant
         for pc, (op, word) in enumerate(zip(self._ops, self._code, strict=True)):
             a, b, c = word >> 6 & 255, word >> 23, word >> 14 & 511
-            marker, kept = (c, b) if op == _MOD else (b, c)
-            if op == _LOADK and word >> 14 == index:
+            marker, kept = (c, b) if op == MOD else (b, c)
+            if op == LOADK and word >> 14 == index:
                 registers.add(a)
-            elif op in {_MOD, _POW} and (marker in registers or marker == _CONSTANT + index):
+            elif op in {MOD, POW} and (marker in registers or marker == CONSTANT + index):
                 registers.discard(marker)
-                self._code[pc] = _skip(0) if kept == a else self._load(a, kept)  # a move would hide its name in errors
+                self._code[pc] = skip(0) if kept == a else self._load(a, kept)  # a move would hide its name in errors
                 self._ops[pc] = self._code[pc] & 63
 
     def _operand_guards(self, version: int) -> dict[int, list[int]]:
+        self._ranges = RangeAnalysis(self._numbers, self._captured, has_metamethods=self.has_metamethods)
+        if not _ARITHMETIC.isdisjoint(self._ops):
+            self._ranges.run(self._ops, self._code, self.rewritten)
         guards = super()._operand_guards(version)
         for pc, op in enumerate(self._ops):
-            if op == _TFORLOOP:
-                guards[_target(pc + 1, self._code[pc + 1]) - 1] = self._ipairs_in_c(self._code[pc] >> 6 & 255)
+            if op == TFORLOOP:
+                guards[jump_target(pc + 1, self._code[pc + 1]) - 1] = self._ipairs_in_c(self._code[pc] >> 6 & 255)
         return guards
 
     def _ipairs_in_c(self, iterator: int) -> list[int]:
         """Give a loop the C form of the iterator of ``ipairs``. Only a loop that starts at 0 keeps its index in range."""
         free = self._registers
         load, zero = self._operand(0.0, free)
-        replace = [*load, *_when(_EQ, iterator + 2, zero, [self._global(iterator, b"(ipairs in C)")])]
-        return [self._global(free, b"(ipairs)"), *_when(_EQ, free, iterator, replace)]
+        replace = [*load, *when(EQ, iterator + 2, zero, [self._global(iterator, b"(ipairs in C)")])]
+        return [self._global(free, b"(ipairs)"), *when(EQ, free, iterator, replace)]
 
     def _operand_guard(self, version: int, pc: int, known: dict[int, int]) -> list[int]:
         op, word = self._ops[pc], self._code[pc]
-        if op == _TFORLOOP:
+        if op == TFORLOOP:
             return []
+        bounds = self._ranges.operands.get(pc, {})
+        known = known | dict.fromkeys(bounds, _NUMBER)
         if op not in _ARITHMETIC:
             return super()._operand_guard(version, pc, known)
         a, b, c = word >> 6 & 255, word >> 23, word >> 14 & 511
-        operands = [a, a + 1, a + 2] if op == _FORPREP else [b] if op == _UNM else [b, c]
-        unknown = [operand for operand in dict.fromkeys(operands) if self._operand_type(operand, known) != _NUMBER]
-        if op == _FORPREP:
+        operands = dict.fromkeys(operands_of(op, word))
+        unknown = [operand for operand in operands if self._operand_type(operand, known) != _NUMBER]
+        if op == FORPREP:
             return [word for operand in unknown for word in self._charge_by_type(operand)]
-        if op == _POW or (op == _MOD and unknown and self.has_metamethods):
-            words = [*self._call_instead(b"(power)" if op == _POW else b"(remainder)", a, b, c), word]
+        if op == POW or (op == MOD and unknown and self.has_metamethods):
+            words = [*self._call_instead(b"(power)" if op == POW else b"(remainder)", a, b, c), word]
         else:
             words = [word for operand in unknown for word in self._charge(operand)]
-            if op == _MOD:
-                words += self._remainder(word, a, b, c)
-            elif op == _UNM or self._finite(b) or self._finite(c):  # these only pass a NaN on, with its sign
+            if self._is_portable(op, b, c, bounds):
                 words.append(word)
+            elif op == MOD:
+                words += self._remainder(word, a, b, c)
             else:
                 words += [word, *self._replace_nan(a)]
         *guard, self._code[pc] = words
         return guard
 
-    def _finite(self, operand: int) -> float:
-        """Return the value of a finite constant, and 0 for any other operand."""
-        value = self._numbers.get(operand - _CONSTANT, 0.0)
-        return value if math.isfinite(value) else 0.0
+    def _is_portable(self, op: int, left: int, right: int, bounds: dict[int, float]) -> bool:
+        """Return whether every processor computes the same. All pass a single NaN operand on, with its sign."""
+        constant = self._ranges.finite_constant
+        if op == MOD:
+            return is_exact_divisor(constant(right)) and bounds.get(left, math.inf) < EXACT
+        if op == UNM or constant(left) or constant(right):
+            return True
+        finite = [bounds.get(operand, math.inf) < math.inf for operand in (left, right)]
+        return all(finite) if op == MUL else op != DIV and any(finite)
 
     def _operand(self, value: bytes | float, register: int) -> tuple[list[int], int]:
         """Return the instructions that make a constant available, in ``register`` if necessary, and its operand."""
         index = self._constant(value)
-        return ([], _CONSTANT + index) if index < _CONSTANT else ([_abx(_LOADK, register, index)], register)
+        return ([], CONSTANT + index) if index < CONSTANT else ([abx(LOADK, register, index)], register)
 
     def _replace_nan(self, register: int) -> list[int]:
-        return _when(_EQ, register, register, [self._global(register, b"(nan)")], holds=False)
+        return when(EQ, register, register, [self._global(register, b"(nan)")], holds=False)
 
     # ------------------------------------------------------------ numerals
     def _charge_call(self, operand: int) -> list[int]:
         free = self._registers
-        return [self._global(free, b"(numeral)"), self._load(free + 1, operand), _abc(_CALL, free, 2, 1)]
+        return [self._global(free, b"(numeral)"), self._load(free + 1, operand), abc(CALL, free, 2, 1)]
 
     def _charge_by_type(self, operand: int) -> list[int]:
         free = self._registers
         load, string = self._operand(b"string", free + 1)
-        call = [self._global(free, b"(type)"), self._load(free + 1, operand), _abc(_CALL, free, 2, 2)]
-        return [*call, *load, *_when(_EQ, free, string, self._charge_call(operand))]
+        call = [self._global(free, b"(type)"), self._load(free + 1, operand), abc(CALL, free, 2, 2)]
+        return [*call, *load, *when(EQ, free, string, self._charge_call(operand))]
 
     _charge = _charge_by_type
 
@@ -190,78 +192,45 @@ class _GeneralFunction(_Function):
         """Call a function, and skip the next instruction if that returns a result."""
         free = self._registers
         call = [self._global(free, name), self._load(free + 1, left), self._load(free + 2, right)]
-        return [*call, _abc(_CALL, free, 3, 2), *_if_set(free, [_abc(_MOVE, result, free), _skip(1)])]
+        return [*call, abc(CALL, free, 3, 2), *if_set(free, [abc(MOVE, result, free), skip(1)])]
 
     def _remainder(self, word: int, result: int, left: int, right: int) -> list[int]:
-        quotient, other, divisor = self._registers, self._registers + 1, self._finite(right)
+        quotient, other = self._registers, self._registers + 1
         load, one = self._operand(1.0, other)
         general = [
-            _abc(_DIV, quotient, left, right),
+            abc(DIV, quotient, left, right),
             *load,
-            _abc(_MOD, other, quotient, one),
-            *_when(_EQ, other, other, [_abc(_SUB, quotient, quotient, other)]),  # floor, which keeps an infinity
-            _abc(_MUL, quotient, quotient, right),
-            _abc(_SUB, result, left, quotient),
+            abc(MOD, other, quotient, one),
+            *when(EQ, other, other, [abc(SUB, quotient, quotient, other)]),  # floor, which keeps an infinity
+            abc(MUL, quotient, quotient, right),
+            abc(SUB, result, left, quotient),
             *self._replace_nan(result),
         ]
-        if not (divisor.is_integer() and 0 < abs(divisor) < _EXACT):
+        if not is_exact_divisor(self._ranges.finite_constant(right)):
             return general
-        load, bound = self._operand(_EXACT * _EXACT, other)
+        load, bound = self._operand(EXACT * EXACT, other)
         return [
-            _abc(_MUL, quotient, left, left),
+            abc(MUL, quotient, left, left),
             *load,
-            *_when(_LT, quotient, bound, [*general, _skip(1)], holds=False),
+            *when(LT, quotient, bound, [*general, skip(1)], holds=False),
             word,
         ]
 
 
-class _PlainFunction(_GeneralFunction):
-    """A function of a script that neither sets metatables nor catches errors. Its arithmetic gives numbers, and can be
-    repeated.
-    """
+class _CatchingFunction(_GeneralFunction):
+    """A function of a script that sets no metatables. Its arithmetic gives numbers, and can be repeated."""
 
     has_metamethods = False
 
+
+class _PlainFunction(_CatchingFunction):
+    """A function of a script that catches no errors either, so a conversion that fails need not be charged."""
+
     @classmethod
     def parse(cls, dump: bytes) -> _Function:
-        return _GeneralFunction.parse(dump) if _NOT_PLAIN.search(dump) else super().parse(dump)
-
-    def _operand_guards(self, version: int) -> dict[int, list[int]]:
-        self._counters = self._find_counters()
-        return super()._operand_guards(version)
-
-    def _find_counters(self) -> dict[int, list[range]]:
-        """Return by register the scopes of the local variables that only ever hold numbers, as in ``local sum = 0``."""
-        rows = enumerate(zip(self._ops, self._code, strict=True))
-        joins = {target for pc, (op, word) in rows if op == _JMP and (target := _target(pc, word)) > pc}
-        counters: dict[int, list[range]] = {}
-        ends: list[int] = []
-        for _, start, end in self._locals:
-            while ends and ends[-1] <= start:
-                ends.pop()
-            register, first = len(ends), start - 1
-            ends.append(end)
-            # In `local a, b = 0, 0`, the loads of the later variables follow.
-            while first > 0 and self._ops[first] == _LOADK and self._code[first] >> 6 & 255 > register:
-                first -= 1
-            if first < 0 or register in self._captured or not joins.isdisjoint(range(first + 1, start + 1)):
-                continue
-            if any(self._assignments(register, first, first + 1)) and all(
-                self._result_type(op, word, {}) == _NUMBER for op, word in self._assignments(register, first, end)
-            ):
-                counters.setdefault(register, []).append(range(start, end))
-        return counters
-
-    def _operand_guard(self, version: int, pc: int, known: dict[int, int]) -> list[int]:
-        word = self._code[pc]
-        for operand in (word >> 23, word >> 14 & 511):
-            scopes = self._counters.get(operand, [])
-            if (after := bisect_right(scopes, pc, key=lambda scope: scope.start)) and pc in scopes[after - 1]:
-                known[operand] = _NUMBER
-        return super()._operand_guard(version, pc, known)
-
-    def _result_type(self, op: int, word: int, known: dict[int, int]) -> int:
-        return _NUMBER if _ADD <= op <= _UNM else super()._result_type(op, word, known)
+        if _SETS_METATABLES.search(dump):
+            return _GeneralFunction.parse(dump)
+        return _CatchingFunction.parse(dump) if _CATCHES.search(dump) else super().parse(dump)
 
     def _charge(self, operand: int) -> list[int]:
         """A numeral differs from its sum with 0. For other types, the sum raises the instruction's own error."""
@@ -269,6 +238,6 @@ class _PlainFunction(_GeneralFunction):
         load, zero = self._operand(0.0, free)
         return [
             *load,
-            _abc(_ADD, free, operand, zero),
-            *_when(_EQ, free, operand, self._charge_call(operand), holds=False),
+            abc(ADD, free, operand, zero),
+            *when(EQ, free, operand, self._charge_call(operand), holds=False),
         ]

@@ -14,19 +14,52 @@ and compatible with Redis:
 - Arithmetic is rewritten by arithmetic.py.
 
 A guard is a few instructions inserted before the guarded instruction. It calls a global whose name is not a valid Lua
-identifier (lua/core.lua) and uses only free registers. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua
-5.1.
+identifier (lua/core.lua) and uses only free registers. The format is that of ``lundump.c`` of Lua 5.1.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from itertools import accumulate
 from typing import ClassVar, Final
 
 from raftkv.rules import versioned
+from raftkv.scripting.opcodes import (
+    ADD,
+    CALL,
+    CLOSURE,
+    CONCAT,
+    CONSTANT,
+    DATA,
+    FORPREP,
+    GETGLOBAL,
+    GETTABLE,
+    JUMPS,
+    KEEP_A,
+    LE,
+    LEN,
+    LOADK,
+    LOADNIL,
+    LT,
+    MOVE,
+    NO_JUMP,
+    POW,
+    RETURN,
+    SET_ONLY_A,
+    SETGLOBAL,
+    SETLIST,
+    SETTABLE,
+    TAILCALL,
+    TEST,
+    TooComplexError,
+    abc,
+    abx,
+    if_set,
+    jump_target,
+    skip,
+)
 
 _HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
 """Little-endian, with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
@@ -35,16 +68,8 @@ _SIZE: Final = struct.Struct("<Q")
 _DOUBLE: Final = struct.Struct("<d")
 _SPAN: Final = struct.Struct("<ii")
 
-_MOVE, _LOADK, _LOADBOOL, _LOADNIL, _GETUPVAL, _GETGLOBAL, _GETTABLE, _SETGLOBAL, _SETUPVAL, _SETTABLE = range(10)
-_NEWTABLE, _SELF, _ADD, _SUB, _MUL, _DIV, _MOD, _POW, _UNM, _NOT, _LEN, _CONCAT, _JMP, _EQ, _LT, _LE = range(10, 26)
-_TEST, _TESTSET, _CALL, _TAILCALL, _RETURN, _FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSE, _CLOSURE = range(26, 37)
-_DATA: Final = 63
-"""Pseudo-opcode for a word that is an operand of the preceding instruction."""
-_JUMPS: Final = frozenset({_JMP, _FORLOOP, _FORPREP})
-_KEEP_A: Final = frozenset({_SETGLOBAL, _SETUPVAL, _SETTABLE, _JMP, _EQ, _LT, _LE, _TEST, _SETLIST, _CLOSE, _DATA})
-_SET_ONLY_A: Final = frozenset({*range(_SETGLOBAL), _NEWTABLE, *range(_ADD, _CONCAT), _TESTSET, _CLOSURE}) - {_LOADNIL}
 _OPCODES: Final = bytes(byte & 63 for byte in range(256))
-_PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
+_PLAIN_CALLS: Final = bytes(byte - TAILCALL + CALL if byte & 63 == TAILCALL else byte for byte in range(256))
 """``bytes.translate`` tables for the first byte of an instruction. ``_OPCODES`` extracts the opcode, and
 ``_PLAIN_CALLS`` turns a tail call into an ordinary call.
 """
@@ -53,19 +78,11 @@ _NO_DATA_WORDS: Final = 500
 instruction.
 """
 
-_CONSTANT: Final = 256
-"""Operands from this value upwards refer to a constant, not to a register."""
-_NO_JUMP: Final = 131071
-_BX_MAX: Final = 262143
 _REGISTERS_MAX: Final = 250
 _GUARD_REGISTERS: Final = 4
 _SHORT_BYTES: Final = 64
 """A string constant up to this length is not worth charging for."""
 _OTHER, _NUMBER, _SHORT_STRING = range(3)
-
-
-class _TooComplexError(Exception):
-    """With the runtime checks inserted, a function would exceed the limits of the Lua 5.1 bytecode format."""
 
 
 def instrument(version: int, dump: bytes, kind: type[_Function]) -> bytes | None:
@@ -79,7 +96,7 @@ def instrument(version: int, dump: bytes, kind: type[_Function]) -> bytes | None
         return simple
     try:
         return _HEADER + kind.parse(dump).guarded(version)
-    except _TooComplexError:
+    except TooComplexError:
         return None
 
 
@@ -93,7 +110,7 @@ def _without_tail_calls(version: int, dump: bytes, kind: type[_Function]) -> byt
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]
     ops = dump[start:end:4].translate(_OPCODES)
-    if _CLOSURE in ops or _SETGLOBAL in ops or not kind.rewritten.intersection(ops) <= {_GETTABLE}:
+    if CLOSURE in ops or SETGLOBAL in ops or not kind.rewritten.intersection(ops) <= {GETTABLE}:
         return None
     if len(ops) > _NO_DATA_WORDS or _reads_by_variable(version, dump[start:end]):
         return None
@@ -104,21 +121,7 @@ def _without_tail_calls(version: int, dump: bytes, kind: type[_Function]) -> byt
 
 @versioned
 def _reads_by_variable(_version: int, code: bytes) -> bool:
-    return any(word & 63 == _GETTABLE and word >> 14 & 511 < _CONSTANT for (word,) in _INT.iter_unpack(code))
-
-
-def _abc(op: int, a: int, b: int, c: int = 0) -> int:
-    return op | a << 6 | c << 14 | b << 23
-
-
-def _abx(op: int, a: int, bx: int) -> int:
-    if not 0 <= bx <= _BX_MAX:
-        raise _TooComplexError
-    return op | a << 6 | bx << 14
-
-
-def _if_set(register: int, block: list[int]) -> list[int]:
-    return [_abc(_TEST, register, 0), _abx(_JMP, 0, _NO_JUMP + len(block)), *block]
+    return any(word & 63 == GETTABLE and word >> 14 & 511 < CONSTANT for (word,) in _INT.iter_unpack(code))
 
 
 @versioned
@@ -126,23 +129,23 @@ def _read_guard(
     _version: int, free: int, load_global: Callable[[int, bytes], int], result: int, table: int, key: int
 ) -> list[int]:
     """Return the guard of a ``GETTABLE``. It calls the runtime only once the script has stored an object key."""
-    call = [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), _abc(_CALL, free, 3, 3)]
-    call += _if_set(free, [_abc(_MOVE, result, free + 1), _abx(_JMP, 0, _NO_JUMP + 1)])
-    return [load_global(free, b"(get)"), *_if_set(free, call)]
+    call = [abc(MOVE, free + 1, table), abc(MOVE, free + 2, key), abc(CALL, free, 3, 3)]
+    call += if_set(free, [abc(MOVE, result, free + 1), skip(1)])
+    return [load_global(free, b"(get)"), *if_set(free, call)]
 
 
 @versioned
 def _store_object_key(_version: int, free: int, load_value: int, skipped: int) -> list[int]:
     """Complete the call of a ``SETTABLE`` guard, make the call that it returns, if any, and then skip instructions."""
-    call = [load_value, _abc(_CALL, free, 4, 5)]
-    return call + _if_set(free, [_abc(_CALL, free, 4, 1), _abx(_JMP, 0, _NO_JUMP + skipped)])
+    call = [load_value, abc(CALL, free, 4, 5)]
+    return call + if_set(free, [abc(CALL, free, 4, 1), skip(skipped)])
 
 
 @versioned
 def _removal_if_nil(_version: int, register: int, removal_guard: Callable[[], list[int]]) -> list[int]:
     """Return the guard of a ``SETTABLE`` whose value is in a register. It also takes ``false`` for a removal."""
     guard = removal_guard()
-    return [_abc(_TEST, register, 0, 1), _abx(_JMP, 0, _NO_JUMP + len(guard)), *guard]
+    return [abc(TEST, register, 0, 1), skip(len(guard)), *guard]
 
 
 def _stored_constant(value: bytes | float) -> bytes:
@@ -152,14 +155,10 @@ def _stored_constant(value: bytes | float) -> bytes:
     return b"\x03" + _DOUBLE.pack(value)
 
 
-def _target(pc: int, word: int) -> int:
-    return pc + 1 + (word >> 14) - _NO_JUMP
-
-
 class _Function:
     """One function prototype, parsed from ``dump`` between ``start`` and ``end``."""
 
-    rewritten: ClassVar = frozenset({_GETTABLE, _SETTABLE, _CONCAT, _LT, _LE})
+    rewritten: ClassVar = frozenset({GETTABLE, SETTABLE, CONCAT, LT, LE})
     """The instructions whose guards depend on the types of their operands."""
 
     def __init__(self, dump: bytes, start: int) -> None:
@@ -199,7 +198,7 @@ class _Function:
         """The operand that refers to the constant ``nil``."""
         for _ in range(count):
             if dump[at] == 0:
-                self._nil = _CONSTANT + len(self._constant_types)
+                self._nil = CONSTANT + len(self._constant_types)
             if dump[at] == 3:
                 (self._numbers[len(self._constant_types)],) = _DOUBLE.unpack_from(dump, at + 1)
             if dump[at] == 4:
@@ -232,15 +231,15 @@ class _Function:
     def _opcodes(self) -> list[int]:
         code = self._code
         ops = [word & 63 for word in code]
-        if self._children or _SETLIST in ops:
+        if self._children or SETLIST in ops:
             for pc, op in enumerate(ops):
-                if op == _SETLIST and not code[pc] >> 14 & 511:
-                    ops[pc + 1] = _DATA
-                elif op == _CLOSURE:
+                if op == SETLIST and not code[pc] >> 14 & 511:
+                    ops[pc + 1] = DATA
+                elif op == CLOSURE:
                     for at in range(pc + 1, pc + 1 + self._children[code[pc] >> 14].upvalues):
-                        if ops[at] == _MOVE:
+                        if ops[at] == MOVE:
                             self._captured.add(code[at] >> 23)
-                        ops[at] = _DATA
+                        ops[at] = DATA
         return ops
 
     # ------------------------------------------------------------ guards
@@ -248,10 +247,10 @@ class _Function:
         return self._added.setdefault(value, len(self._constant_types) + len(self._added))
 
     def _global(self, register: int, name: bytes) -> int:
-        return _abx(_GETGLOBAL, register, self._constant(name))
+        return abx(GETGLOBAL, register, self._constant(name))
 
     def _load(self, register: int, operand: int) -> int:
-        return _abx(_LOADK, register, operand - _CONSTANT) if operand >= _CONSTANT else _abc(_MOVE, register, operand)
+        return abx(LOADK, register, operand - CONSTANT) if operand >= CONSTANT else abc(MOVE, register, operand)
 
     def _concat_guard(self, operands: list[int]) -> list[int]:
         """Return the instructions to insert before a ``CONCAT``, which charge for the result's length and check memory.
@@ -261,15 +260,15 @@ class _Function:
         free = self._registers
         guard = [self._global(free, b"(zero)")]
         for at in range(0, len(operands), 2):
-            pair = [_abc(_MOVE, free + 2 + place, operand) for place, operand in enumerate(operands[at : at + 2])]
-            guard += (_abc(_MOVE, free + 1, free), self._global(free, b"(concat)"), *pair)
-            guard.append(_abc(_CALL, free, 2 + len(pair), 2))
+            pair = [abc(MOVE, free + 2 + place, operand) for place, operand in enumerate(operands[at : at + 2])]
+            guard += (abc(MOVE, free + 1, free), self._global(free, b"(concat)"), *pair)
+            guard.append(abc(CALL, free, 2 + len(pair), 2))
         return guard
 
     def _compare_guard(self, left: int, right: int) -> list[int]:
         free = self._registers
-        call = [self._load(free + 1, left), self._load(free + 2, right), _abc(_CALL, free, 3, 1)]
-        return [self._global(free, b"(compare)"), *_if_set(free, call)]
+        call = [self._load(free + 1, left), self._load(free + 2, right), abc(CALL, free, 3, 1)]
+        return [self._global(free, b"(compare)"), *if_set(free, call)]
 
     def _key_guard(self, table: int, key: int, call: list[int]) -> list[int]:
         """Return the instructions to insert before a ``SETTABLE``, to detect when an object, such as a table or
@@ -280,16 +279,16 @@ class _Function:
         free = self._registers
         return [
             self._global(free, b"(type)"),
-            _abc(_MOVE, free + 1, key),
-            _abc(_CALL, free, 2, 2),
+            abc(MOVE, free + 1, key),
+            abc(CALL, free, 2, 2),
             self._global(free + 1, b"(keys)"),
-            _abc(_GETTABLE, free, free + 1, free),
-            *_if_set(free, [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), *call]),
+            abc(GETTABLE, free, free + 1, free),
+            *if_set(free, [abc(MOVE, free + 1, table), abc(MOVE, free + 2, key), *call]),
         ]
 
     def _removal_guard(self, table: int) -> list[int]:
         free = self._registers
-        return [self._global(free, b"(removal)"), _abc(_MOVE, free + 1, table), _abc(_CALL, free, 2, 1)]
+        return [self._global(free, b"(removal)"), abc(MOVE, free + 1, table), abc(CALL, free, 2, 1)]
 
     def _tail_call_guard(self, pc: int) -> tuple[int, list[int]]:
         """Return an insert position and the instructions that turn the tail call at ``pc`` into a plain call. The
@@ -299,53 +298,49 @@ class _Function:
         Lua allows no instruction between the two calls.
         """
         code, free, start = self._code, self._registers, pc
-        while self._ops[start] in {_CALL, _TAILCALL} and not code[start] >> 23:
+        while self._ops[start] in {CALL, TAILCALL} and not code[start] >> 23:
             start -= 1
         callee = code[pc] >> 6 & 255
-        plain = [*code[start:pc], _abc(_CALL, callee, code[pc] >> 23), _abc(_RETURN, callee, 0)]
-        return start, [self._global(free, b"(library)"), _abc(_GETTABLE, free, free, callee), *_if_set(free, plain)]
+        plain = [*code[start:pc], abc(CALL, callee, code[pc] >> 23), abc(RETURN, callee, 0)]
+        return start, [self._global(free, b"(library)"), abc(GETTABLE, free, free, callee), *if_set(free, plain)]
 
     def _operand_guard(self, version: int, pc: int, known: dict[int, int]) -> list[int]:
         op, word = self._ops[pc], self._code[pc]
         free, a, b, c = self._registers, word >> 6 & 255, word >> 23, word >> 14 & 511
-        if op == _CONCAT:
+        if op == CONCAT:
             operands = [number for number in range(b, c + 1) if known.get(number) != _SHORT_STRING]
             return self._concat_guard(operands) if operands else []
-        if op == _SETTABLE:
-            if b >= _CONSTANT:
+        if op == SETTABLE:
+            if b >= CONSTANT:
                 return []
             removal = self._removal_guard(a) if c == self._nil else []
-            if c < _CONSTANT and c not in known:
+            if c < CONSTANT and c not in known:
                 removal = _removal_if_nil(version, c, partial(self._removal_guard, a))
             call = _store_object_key(version, free, self._load(free + 3, c), 1 + len(removal))
             return ([] if b in known else self._key_guard(a, b, call)) + removal
-        if op == _GETTABLE:
-            return [] if c >= _CONSTANT or c in known else _read_guard(version, free, self._global, a, b, c)
+        if op == GETTABLE:
+            return [] if c >= CONSTANT or c in known else _read_guard(version, free, self._global, a, b, c)
         return [] if self._operand_type(b, known) or self._operand_type(c, known) else self._compare_guard(b, c)
 
     # ------------------------------------------------------------ which operands need no guard
     def _operand_type(self, operand: int, known: dict[int, int]) -> int:
-        return self._constant_types[operand - _CONSTANT] if operand >= _CONSTANT else known.get(operand, _OTHER)
+        return self._constant_types[operand - CONSTANT] if operand >= CONSTANT else known.get(operand, _OTHER)
 
     def _result_type(self, op: int, word: int, known: dict[int, int]) -> int:
-        if op == _LOADK:
+        if op == LOADK:
             return self._constant_types[word >> 14]
-        if op == _MOVE:
+        if op == MOVE:
             return self._operand_type(word >> 23, known)
-        if _ADD <= op <= _POW:
+        if ADD <= op <= POW:
             both = self._operand_type(word >> 23, known) == self._operand_type(word >> 14 & 511, known) == _NUMBER
             return _NUMBER if both else _OTHER
-        return _NUMBER if op == _LEN else _OTHER
-
-    def _assignments(self, register: int, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Yield the opcode and word of each instruction in a range that writes the register of a local variable."""
-        for op, word in zip(self._ops[start:end], self._code[start:end], strict=True):
-            a = word >> 6 & 255
-            if op not in _KEEP_A and a <= register <= (word >> 23 if op == _LOADNIL else a):
-                yield op, word
+        return _NUMBER if op == LEN else _OTHER
 
     def _is_assigned(self, register: int, start: int, end: int) -> bool:
-        return register in self._captured or any(self._assignments(register, start, end))
+        return register in self._captured or any(
+            op not in KEEP_A and (a := word >> 6 & 255) <= register <= (word >> 23 if op == LOADNIL else a)
+            for op, word in zip(self._ops[start:end], self._code[start:end], strict=True)
+        )
 
     def _operand_guards(self, version: int) -> dict[int, list[int]]:
         """Return the runtime checks to insert before the instructions in ``rewritten``, by position.
@@ -354,7 +349,7 @@ class _Function:
         basic block. Only the variable of a numeric loop keeps its type across blocks.
         """
         rows = list(enumerate(zip(self._ops, self._code, strict=True)))
-        targets = {_target(pc, word) for pc, (op, word) in rows if op in _JUMPS}
+        targets = {jump_target(pc, word) for pc, (op, word) in rows if op in JUMPS}
         guards: dict[int, list[int]] = {}
         loops: dict[int, int] = {}
         known: dict[int, int] = {}
@@ -365,16 +360,16 @@ class _Function:
             if op in self.rewritten:
                 guards[pc] = self._operand_guard(version, pc, known)
             a = word >> 6 & 255
-            if op in _SET_ONLY_A:
+            if op in SET_ONLY_A:
                 kind = self._result_type(op, word, known)
                 if kind and a not in self._captured:
                     known[a] = kind
                 else:
                     known.pop(a, None)
-            elif op not in _KEEP_A:
+            elif op not in KEEP_A:
                 known = {register: kind for register, kind in known.items() if register < a}
-            if op == _FORPREP and not self._is_assigned(a + 3, pc + 1, _target(pc, word)):
-                loops[_target(pc, word)] = a + 3
+            if op == FORPREP and not self._is_assigned(a + 3, pc + 1, jump_target(pc, word)):
+                loops[jump_target(pc, word)] = a + 3
         return guards
 
     # ------------------------------------------------------------ output
@@ -382,29 +377,29 @@ class _Function:
         code, ops = self._code, self._ops
         guards = {} if self.rewritten.isdisjoint(ops) else self._operand_guards(version)
         for pc, op in enumerate(ops):
-            if op == _TAILCALL:
+            if op == TAILCALL:
                 start, guard = self._tail_call_guard(pc)
                 guards[start] = guard
-            elif op == _SETGLOBAL:
-                code[pc] = _abx(op, code[pc] >> 6 & 255, self._constant(b"(readonly)"))
+            elif op == SETGLOBAL:
+                code[pc] = abx(op, code[pc] >> 6 & 255, self._constant(b"(readonly)"))
         if not any(guards.values()):
             return
         self._registers += _GUARD_REGISTERS
         if self._registers > _REGISTERS_MAX:
-            raise _TooComplexError
+            raise TooComplexError
         sizes = [1] * len(code)
         for pc, guard in guards.items():
             sizes[pc] += len(guard)
         moved = [0, *accumulate(sizes)]  # a jump to a guarded instruction lands on its guard
         self._code, lines, self._lines = [], self._lines, []
         done = 0
-        for pc in [pc for pc, op in enumerate(ops) if op in _JUMPS]:
-            offset = moved[_target(pc, code[pc])] - moved[pc + 1]
-            code[pc] = _abx(ops[pc], code[pc] >> 6 & 255, _NO_JUMP + offset)
+        for pc in [pc for pc, op in enumerate(ops) if op in JUMPS]:
+            offset = moved[jump_target(pc, code[pc])] - moved[pc + 1]
+            code[pc] = abx(ops[pc], code[pc] >> 6 & 255, NO_JUMP + offset)
         for pc, guard in [*sorted(guards.items()), (len(code), [])]:
             self._code += code[done:pc] + guard
             self._lines += lines[done:pc] + lines[pc : pc + 1] * len(guard)
-            if guard and guard[-1] & 63 == _RETURN:  # the calls copied into the guard keep their line numbers
+            if guard and guard[-1] & 63 == RETURN:  # the calls copied into the guard keep their line numbers
                 self._lines[4 - len(guard) :] = lines[pc : pc + len(guard) - 4]
             done = pc
         self._locals = [(name, moved[start], moved[end]) for name, start, end in self._locals]

@@ -145,7 +145,7 @@ def _source(name: str) -> bytes:
 @versioned
 def _library(_version: int) -> list[bytes]:
     """Return the Lua sources of the library, in the order in which they run."""
-    return _extended_by(*_EXTENSIONS)
+    return [*_extended_by(*_EXTENSIONS), _source("version11/math")]
 
 
 def _extended_by(*folders: str) -> list[bytes]:

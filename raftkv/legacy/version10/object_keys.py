@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.legacy import replaces
-from raftkv.scripting import bytecode
+from raftkv.scripting import bytecode, opcodes
 
 
 @replaces(bytecode._reads_by_variable)
@@ -18,4 +18,4 @@ def _read_guard(_version: int, *_operands: object) -> list[int]:
 
 @replaces(bytecode._store_object_key)
 def _store_object_key(_version: int, free: int, _load_value: int, _skipped: int) -> list[int]:
-    return [bytecode._abc(bytecode._CALL, free, 3, 1)]
+    return [opcodes.abc(opcodes.CALL, free, 3, 1)]

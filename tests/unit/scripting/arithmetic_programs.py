@@ -107,6 +107,45 @@ def _wrong_types(rng: Random) -> str:
     return _special_values(rng, wrong_share=0.3)
 
 
+def _expression(rng: Random, names: str, depth: int) -> str:
+    if not depth or rng.random() < 0.2:
+        rare = rng.choice((_number(rng), rng.choice(_EDGES), f"v({rng.choice(_EDGES)})", "#list()"))
+        return rng.choice((rng.choice(names), rng.choice(names), str(rng.randrange(9)), f"({rare})"))
+    left, right = (_expression(rng, names, depth - 1) for _ in range(2))
+    forms = [f"{left} {operator} {right}" for operator in ("+", "-", "*", "/", "%", "and", "or")]
+    forms += [f"-{left}", f"{left} * 1103515245", f"{left} % 1000003", f"{left} % 7", f"{left} / 0.001"]
+    return f"({rng.choice(forms)})"
+
+
+def _statements(rng: Random, names: str, depth: int) -> str:
+    rows = []
+    for _ in range(rng.randrange(1, 4)):
+        name, value, test = rng.choice(names), _expression(rng, names, 2), f"v({rng.choice(names)} + 0 > 3)"
+        forms = [f"{name} = {value}"] * 6 + [f"local {name} = {value}", f"{name} = {value} .. ''", "a, b, c = b, c, a"]
+        if rng.random() < 0.2:
+            forms.append(f"v(function() {name} = {value} end)()")
+        if depth and rng.random() < 0.6:
+            body, other = _statements(rng, names, depth - 1), _statements(rng, names + "i", depth - 1)
+            steps = rng.choice(
+                ("1, 5", "1, v(5)", "v(9), 1, -3", "0, 1e18, 3e17", "0, v(1e18), 3e17", "-1e17, 0, 1e17")
+            )
+            forms = [
+                f"for i = {steps} do {other} end",
+                f"for i = {steps} do {other} if {test} then break end {body} end",
+                f"for i in ipairs(list()) do {other} end",
+                f"if {test} then {body} else {name} = {value} end",
+                f"local n = 0 while n < 6 do n = n + 1 {body} end",
+                f"local n = 0 repeat do {body} end n = n + 1 until n > 5",
+            ]
+        rows.append(rng.choice(forms))
+    return "; ".join(rows)
+
+
+def _variables(rng: Random) -> str:
+    """Loops and branches, whose guards depend on the range analysis."""
+    return f"(function() local a, b, c = 1, 2, {_number(rng)} {_statements(rng, 'abc', 2)} return a, b, c end)()"
+
+
 def _library_call(rng: Random) -> str:
     arguments = [rng.choice(_EDGES if rng.random() < 0.8 else _OTHERS) for _ in range(rng.randrange(4))]
     name = rng.choice(_FUNCTIONS)
@@ -163,6 +202,7 @@ KINDS: Final[dict[str, Callable[[Random], str]]] = {
     "constants": _constants,
     "special values": _special_values,
     "wrong types": _wrong_types,
+    "variables": _variables,
     "library call": _library_call,
     "format": _format,
     "power": _power,

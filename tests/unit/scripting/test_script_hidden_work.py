@@ -43,7 +43,7 @@ def is_stopped(reply: object) -> bool:
         "local s = string.rep(' ', 10000) .. 1 for i = 1, 5e4 do math.floor(s) end",
         *[
             f"{head} local s = string.rep('0', 1e5) for i = 1, 1000 do {use} end"
-            for head in ("", "setmetatable({}, {})")
+            for head in ("", "pcall(type, 1)", "setmetatable({}, {})")
             for use in ("local n = s + 0", "local n = -s", "local n = i % s", "local n = s ^ 2", "for j = 1, s do end")
         ],
         "local n, s = 0, string.rep('0', 1e5) for i = 1, 1000 do local m = n * 2 n = s end",

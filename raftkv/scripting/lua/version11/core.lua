@@ -21,7 +21,7 @@ function core.export(bytes)
 end
 
 -- ------------------------------------------------------------ arithmetic
--- These serve the instructions that arithmetic.py inserts. standard.lua has the rest.
+-- These serve the instructions that arithmetic.py inserts. math.lua has the rest.
 local CONVERSION_STEPS, BYTES_PER_STEP = 12, 3 -- as in sampling.lua
 
 environment["(nan)"] = tonumber("-nan")
