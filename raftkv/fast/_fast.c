@@ -61,6 +61,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("raise_registers", raise_registers, METH_FASTCALL),
     METHOD("release_json", release_json, METH_VARARGS),
     METHOD("bind_lua", bind_lua, METH_O),
+    METHOD("replace_unpack", replace_unpack, METH_O),
     METHOD("prefix_commands", prefix_commands, METH_FASTCALL),
     {NULL, NULL, 0, NULL},
 };

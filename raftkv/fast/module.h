@@ -39,6 +39,7 @@ FastFunction raise_sketch;                                /* sketches.c */
 Function read_sockets, write_replies;                     /* sockets.c */
 Function murmur;                                          /* values.c */
 FastFunction prefix_commands;                             /* scripting/native/accelerator.c */
+Function replace_unpack;                                  /* scripting/native/accelerator.c */
 Function bind_lua;                                        /* scripting/native/lua_api.c */
 
 extern PyTypeObject GarbageType;                          /* containers/lazy_free.c */

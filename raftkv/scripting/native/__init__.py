@@ -62,8 +62,9 @@ class Accelerator(Protocol):
 
 def _load() -> ModuleType | None:
     extension = import_module("raftkv.fast._fast") if FORM == "c" else None
-    bind_lua = getattr(extension, "bind_lua", None)  # a build of older sources may be left in a checkout
-    return extension if bind_lua and bind_lua(fsencode(lua51.__file__)) else None
+    if extension is None or not hasattr(extension, "replace_unpack"):  # a checkout may hold a build of older sources
+        return None
+    return extension if extension.bind_lua(fsencode(lua51.__file__)) else None
 
 
 EXTENSION = _load()
@@ -82,6 +83,17 @@ def replace_builtins(lua: Any) -> None:
     """
     if (function := _lua_function(lua, b"raftkv_replace_builtins")) is not None:
         function()
+
+
+def replace_unpack(lua: Any, core: Any) -> None:
+    """Give the scripts of cluster versions 2 and 3 an ``unpack`` that checks its range, and stop the garbage collector.
+
+    A private state's heap must grow as it does without the extension, which rules out ``package.loadlib``.
+    """
+    if EXTENSION is not None:
+        thread = lua.execute("collectgarbage('stop') return function() end").coroutine()
+        EXTENSION.replace_unpack(int(repr(thread).removeprefix("<Lua thread at ").removesuffix(">"), 16))
+        lua.execute("(...).G.unpack = unpack", core)
 
 
 def install(lua: Any, core: Any, chunks: Any, costs: FastCosts, shared_bytes: int) -> Accelerator | None:

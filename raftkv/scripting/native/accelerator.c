@@ -194,6 +194,32 @@ Py_EXPORTED_SYMBOL int raftkv_replace_builtins(lua_State *L)
     return 0;
 }
 
+/* Lua's own unpack counts the values in an int, and writes past its stack if that overflows. */
+static int checked_unpack(lua_State *L)
+{
+    int has_last = lua.type(L, 3) > LUA_TNIL;
+    if (lua.type(L, 1) == LUA_TTABLE && lua.isnumber(L, 2) && (!has_last || lua.isnumber(L, 3))) {
+        int64_t last = has_last ? (int)lua.tointeger(L, 3) : (int)lua.objlen(L, 1);
+        if (last - (int)lua.tointeger(L, 2) >= INT_MAX) { /* pass a range that Lua refuses */
+            lua.settop(L, 1);
+            lua.pushnumber(L, 1);
+            lua.pushnumber(L, INT_MAX / 2);
+        }
+    }
+    return lua.tocfunction(L, LUA_UPVALUE(1))(L);
+}
+
+/* For cluster versions 2 and 3, where a check in Lua would change the cost of logged scripts. Takes the address of a
+ * Lua thread. */
+PyObject *replace_unpack(PyObject *Py_UNUSED(module), PyObject *address)
+{
+    lua_State *L = PyLong_AsVoidPtr(address);
+    if (!L)
+        return NULL;
+    replace(L, LUA_GLOBALSINDEX, "unpack", checked_unpack, NULL);
+    Py_RETURN_NONE;
+}
+
 /* ---------------------------------------------------------------- starting a script */
 typedef struct {
     int chunk;

@@ -28,7 +28,9 @@ enum { LUA_GCCOUNT = 3, LUA_GCCOUNTB };
     F(int, gettop, (lua_State *))                                    \
     F(const char *, getupvalue, (lua_State *, int, int))             \
     F(void, insert, (lua_State *, int))                              \
+    F(int, isnumber, (lua_State *, int))                             \
     F(int, next, (lua_State *, int))                                 \
+    F(size_t, objlen, (lua_State *, int))                            \
     F(int, pcall, (lua_State *, int, int, int))                      \
     F(void, pushboolean, (lua_State *, int))                         \
     F(void, pushcclosure, (lua_State *, lua_CFunction, int))         \
@@ -49,6 +51,7 @@ enum { LUA_GCCOUNT = 3, LUA_GCCOUNTB };
     F(void, settop, (lua_State *, int))                              \
     F(int, toboolean, (lua_State *, int))                            \
     F(lua_CFunction, tocfunction, (lua_State *, int))                \
+    F(Py_ssize_t, tointeger, (lua_State *, int))                     \
     F(const char *, tolstring, (lua_State *, int, size_t *))         \
     F(double, tonumber, (lua_State *, int))                          \
     F(void *, touserdata, (lua_State *, int))                        \

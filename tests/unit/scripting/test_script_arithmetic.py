@@ -13,9 +13,9 @@ from random import Random
 import pytest
 
 from raftkv.errors import ApplyFailedError
-from raftkv.scripting import arithmetic, c_library, engine
+from raftkv.scripting import arithmetic, c_library, engine, native
 from raftkv.scripting.values import to_integer
-from raftkv.versions import LATEST, V4, V6, V10
+from raftkv.versions import LATEST, V3, V4, V6, V10
 from tests.unit.scripting.arithmetic_programs import KINDS
 from tests.unit.scripting.other_machine import SLOW_KINDS, WITHOUT_FMA, kinds_that_differ, programs
 from tests.unit.scripting.script_replica import Replica
@@ -51,7 +51,7 @@ def test_a_processor_without_fma_and_a_node_without_c_agree():
     assert not kinds_that_differ(scripts, LATEST, sys.executable, WITHOUT_FMA | {"RAFTKV_FAST_PATH": "python"})
 
 
-@pytest.mark.parametrize("head", ["", "setmetatable({}, {})"])
+@pytest.mark.parametrize("head", ["", "pcall(type, 1)", "setmetatable({}, {})"])
 @pytest.mark.parametrize(
     ("expression", "expected"),
     [
@@ -151,7 +151,7 @@ def test_the_integer_that_lupa_makes_of_2_to_the_63_on_arm_is_out_of_range():
     assert to_integer(2**63 - 1) == to_integer(2.0**63) == -(2**63)
 
 
-@pytest.mark.parametrize("version", [V4, V6, V10, LATEST])
+@pytest.mark.parametrize("version", [*([V3] if native.EXTENSION else []), V4, V6, V10, LATEST])
 @pytest.mark.parametrize("bounds", ["-2^31, 0", "0, 2^31 - 1", "-2^31, 2^31 - 1", "2^31"])
 def test_unpacking_more_values_than_an_int_counts_is_an_error(version, bounds):
     assert "too many results to unpack" in str(Replica(version).eval(f"return {{unpack({{}}, {bounds})}}"))

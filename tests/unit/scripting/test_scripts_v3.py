@@ -38,6 +38,22 @@ def test_entries_replay_to_the_recorded_replies_and_state(monkeypatch: pytest.Mo
     )  # the old release could not read such a snapshot
 
 
+def test_the_check_of_unpack_does_not_change_how_the_heap_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    def growth() -> bytes:
+        return engine._State(print, print, private=True).lua.execute("""
+            local base, sizes = collectgarbage("count"), {}
+            local function descend(depth)
+              sizes[#sizes + 1] = collectgarbage("count") - base .. " "
+              if depth > 0 then descend(depth - 1) end
+            end
+            for _ = 1, 3 do descend(3000) collectgarbage() collectgarbage("stop") end
+            return table.concat(sizes)""")
+
+    checked = growth()
+    monkeypatch.setattr(engine, "replace_unpack", lambda *_: None)
+    assert checked.split() == growth().split()
+
+
 def library(name: str, *functions: str) -> str:
     lines = [
         f"redis.register_function('{function}', function() return '{name}.{function}' end)" for function in functions

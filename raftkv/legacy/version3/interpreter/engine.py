@@ -32,6 +32,7 @@ from raftkv.legacy.version3.interpreter.values import ENDED, ERROR, OK, ROW, err
 from raftkv.protocol.replies import OK as DONE
 from raftkv.protocol.replies import Reply
 from raftkv.scripting.engine import _sha1, new_lua
+from raftkv.scripting.native import replace_unpack
 from raftkv.scripting.program import AclCheck, Call, Declaration, Log, Program
 from raftkv.scripting.values import command_args, to_integer
 
@@ -88,6 +89,7 @@ class _State:
         self.run, self.run_long = core[b"run"], core[b"run_long"]
         self.call, self.call_long = core[b"call"], core[b"run_function"]
         self.examine, self.collect_garbage = core[b"examine"], core[b"tidy"]
+        replace_unpack(self.lua, core)
         core[b"settle"]()
         self.compiled: dict[bytes, Any] = {}
 

@@ -114,7 +114,7 @@ def test_scripts_do_without_the_extension_if_lua_is_not_exported(monkeypatch: py
 
 @needs_extension
 def test_scripts_do_without_a_build_of_older_sources(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(native.EXTENSION, "bind_lua")
+    monkeypatch.delattr(native.EXTENSION, "replace_unpack")
     assert native._load() is None
 
 
