@@ -221,6 +221,7 @@ class TestLimits:
                 value = Random(7).randbytes(1 << 16)
                 for number in range(80):
                     assert first.do("SET", f"k{number}", value) == OK
+            wait_until(lambda: cluster.status(0), "the node has noticed that the clients have left")
             assert cluster.status(0)["halted"] == ""
         finally:
             cluster.close()
