@@ -1,7 +1,8 @@
 """The arithmetic fingerprint of a data directory, which tells whether its log would replay to another result here.
 
 The fingerprint has a file of its own, which older releases ignore. It matters only for the entries after the newest
-snapshot that may run a script below cluster version 11. Any other directory can move between machines.
+snapshot that may run a script below cluster version 11. Any other directory can move between machines. An archive
+has no fingerprint, and its entries may come from several machines.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from persistence.files import Files, join, read_file
 from persistence.wal import Log
 from raftkv.commands.scripts.arithmetic import X86_OPERATORS, Fingerprint, fingerprint
 from raftkv.consensus.journal import REGULAR
+from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 
 FILE_NAME: Final = "arithmetic"
 _CONTENT: Final = re.compile(rb"1 ([0-9a-f]{8})-([0-9a-f]{8})\n")
 """The format number and the fingerprint."""
+_DEPENDS: Final = "may run a script of a cluster version below 11, whose result can depend on the machine"
 
 
 class ArithmeticChange(NamedTuple):
@@ -39,6 +42,28 @@ def record_fingerprint(directory: DataDirectory, files: Files) -> None:
     """Record that the log is applied on this machine from now on. Raises OSError."""
     if _recorded(directory, files) != fingerprint():
         write_file(directory.path, FILE_NAME, f"1 {fingerprint()}\n".encode(), files)
+
+
+def describe_unknown_origin(archive: str, index: int) -> str:
+    """Return the warning for an archived entry that may depend on the machine."""
+    return (
+        f"entry {index} of {archive} {_DEPENDS}, and an archive does not say where it was written. Unless this machine has "
+        "the same kind of processor and C library, use one that has, or check what scripts have stored"
+    )
+
+
+def check_past_entry(machine: StateMachine, index: int, payload: bytes) -> None:
+    """Raise RaftKVError unless a replay for a client, who cannot be warned, may go on with this entry.
+
+    The directory's fingerprint says nothing about entries before the newest snapshot, so they are taken to be from x86-64.
+    """
+    if fingerprint().operators != X86_OPERATORS and (machine.has_used_own_arithmetic or may_differ(machine, payload)):
+        raise RaftKVError(f"the log up to entry {index} {_DEPENDS}; use a member on x86-64, or a later position")
+
+
+def may_differ(machine: StateMachine, payload: bytes) -> bool:
+    """Return whether the next entry, of any type, may have another result on another machine."""
+    return payload[:1] == bytes([REGULAR]) and machine.may_depend_on_arithmetic(payload)
 
 
 def find_change(
@@ -62,8 +87,4 @@ def find_change(
     else:
         part = "processor architecture" if is_other_architecture else "C library or processor"
         cause = f"the directory was written with another {part} (arithmetic {before}, here {now})"
-    return ArithmeticChange(
-        f"entry {first} of {directory.path} may run a script of a cluster version below 11, whose result can depend on "
-        f"the machine, and {cause}",
-        is_other_architecture,
-    )
+    return ArithmeticChange(f"entry {first} of {directory.path} {_DEPENDS}, and {cause}", is_other_architecture)

@@ -36,7 +36,7 @@ from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
-from raftkv.offline.arithmetic import find_change
+from raftkv.offline.arithmetic import describe_unknown_origin, find_change, may_differ
 from raftkv.offline.backup import info, open_backup, translate_errors
 from raftkv.offline.manifest import MANIFEST
 from raftkv.offline.restorable import is_log, restorable
@@ -396,7 +396,7 @@ class Replay:
             self._observe(start.machine, start.index)
         try:
             with translate_errors(self._source):
-                return _apply(start, entries, self._aborts, self._observe)
+                return _apply(start, _warn_of_arithmetic(start, entries), self._aborts, self._observe)
         except RaftKVError as error:
             if self._scans_to_end or not isinstance(error.__cause__, ApplyFailedError):
                 raise
@@ -478,6 +478,16 @@ class Replay:
         except UNREADABLE as error:
             if exhausted(error):
                 raise
+
+
+def _warn_of_arithmetic(state: RestoredState, entries: Iterator[ArchivedEntry]) -> Iterator[ArchivedEntry]:
+    """Pass on the entries that are being applied to ``state``, and warn of the first that may depend on the machine."""
+    for entry in entries:
+        if may_differ(state.machine, entry.payload):
+            state.warnings.append(describe_unknown_origin(state.source, entry.index))
+            yield from chain([entry], entries)
+        else:
+            yield entry
 
 
 def _apply(

@@ -31,6 +31,7 @@ from raftkv.consensus.repair.aborts import Aborts
 from raftkv.errors import Position, RaftKVError
 from raftkv.machine.changes import ChangeCollector, Entry, Interest, InterestIndex, Marker
 from raftkv.machine.machine import StateMachine
+from raftkv.offline.arithmetic import check_past_entry
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.past import PastBatch, past_keys
 from raftkv.offline.points import Replay, RestoreTarget
@@ -108,12 +109,13 @@ def _replay(parent: socket.socket, request: ReplayRequest, entries: _Entries) ->
     gc.freeze()  # leave inherited objects untouched; collect only garbage from the replay
     gc.enable()
     send = _send_past if request.wants_past else _send_changes
-    send(parent, request, machine, aborts, _until_last(request, chain(archived, entries)))
+    send(parent, request, machine, aborts, _until_last(request, machine, chain(archived, entries)))
 
 
-def _until_last(request: ReplayRequest, entries: _Entries) -> _Entries:
+def _until_last(request: ReplayRequest, machine: StateMachine, entries: _Entries) -> _Entries:
     index = request.base[0]
     for index, payload in entries:
+        check_past_entry(machine, index, payload)
         yield index, payload
         if index == request.last:
             return

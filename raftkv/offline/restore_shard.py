@@ -63,11 +63,12 @@ def load_part(folder: str | Path, part: Part, files: Files | None = None) -> Res
     machine = point.machine
     finish_transactions(machine, part)
     for fallback in (item for item in part.older if item.slots):
-        older = load_source(folder, fallback, files).machine
+        older = load_source(folder, fallback, files)
+        point.warnings += older.warnings
         for first, last in fallback.slots:
             drop_slots(machine, range(first, last + 1))
             records = []
-            for data in pack_slots(older, first, last):
+            for data in pack_slots(older.machine, first, last):
                 install_part(machine, data, 0, machine.index)
                 records += extension_records([data])
                 if machine.tier is not None:

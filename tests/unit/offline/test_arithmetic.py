@@ -6,12 +6,15 @@ import os
 import platform
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from chaos.disk import Disk
 from persistence.directory import DataDirectory
+from persistence.entries import ArchivedEntry
 from persistence.files import OsFiles
 from persistence.wal import Log
 from raftkv.access.scripts import ALL_RULES, AS
@@ -19,11 +22,12 @@ from raftkv.commands.scripts.arithmetic import X86_OPERATORS, Fingerprint, finge
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
-from raftkv.offline import arithmetic
-from raftkv.offline.points import from_directory
+from raftkv.offline import arithmetic, replay
+from raftkv.offline.points import from_archive, from_directory
 from raftkv.protocol.encoder import encode_command
 from raftkv.server.disk.arithmetic import check_directory
 from raftkv.versions import V10, V11
+from tests.unit.offline.test_points import archived
 
 X86, ARM = Fingerprint(X86_OPERATORS, "e8383855"), Fingerprint("aefdc055", "e8383855")
 WITHOUT_FMA = X86._replace(library="7c7eeaae")
@@ -118,6 +122,27 @@ def test_offline_tools_warn(node, monkeypatch):
     node.log.sync()
     monkeypatch.setattr(arithmetic, "fingerprint", lambda: ARM)
     assert "another processor architecture" in from_directory(node.directory, OsFiles()).warnings[-1]
+
+
+@pytest.mark.parametrize(("version", "bases", "count"), [(V10, (), 1), (V10, (3,), 0), (V11, (), 0)])
+def test_a_restore_warns_once_if_it_replays_old_scripts_from_an_archive(version, bases, count):
+    commands, disk = [(b"SET", b"key", b"0"), SCRIPT, SCRIPT, (b"INCR", b"key")], Disk()
+    entries = [ArchivedEntry(index, 1, 1000, entry(version, *argv)) for index, argv in enumerate(commands, 1)]
+    archived(disk, entries, (), bases)
+    point = from_archive("/archive", files=disk)
+    assert point.machine.keyspace[0].raw(b"key") == b"2"
+    assert [text.partition(" may run a script")[0] for text in point.warnings] == ["entry 2 of /archive"] * count
+
+
+@pytest.mark.parametrize(("machine", "version"), [(ARM, V10), (ARM, V11), (X86, V10)])
+def test_old_scripts_are_replayed_for_a_watch_only_on_x86(monkeypatch, machine, version):
+    monkeypatch.setattr(arithmetic, "fingerprint", lambda: machine)
+    monkeypatch.setattr(replay, "gc", Mock())
+    request, parent = replay.ReplayRequest((0, b"", b""), 1, 1, [], {}, is_added_shard=False, tier=None), Mock()
+    is_refused = (machine, version) == (ARM, V10)
+    with pytest.raises(RaftKVError, match="use a member on x86-64") if is_refused else nullcontext():
+        replay._replay(parent, request, iter([(1, entry(version, *SCRIPT))]))
+    assert parent.sendall.called != is_refused
 
 
 def test_the_probes_of_operators_tell_x86_from_arm():
