@@ -45,6 +45,7 @@ _LOG_ID = re.compile("([0-9a-f]{16})?")
 IDENTITY, LOCK, LOG, SNAPSHOTS = "identity", "lock", "log", "snapshots"
 _IDENTITY_PART = IDENTITY + ".part"
 REFUSED = "refused"
+DISPUTED = "disputed"
 DIVERGED = "diverged"
 DAMAGED = "damaged-"
 REPORT_FILE = "report.json"
@@ -282,6 +283,17 @@ class DataDirectory:
     def record_divergence(self) -> None:
         """Durably record that the log holds committed entries that conflict with the leader's. Raises OSError."""
         write_file(self.path, DIVERGED, self._owner(), self._files)
+
+    @property
+    def dispute(self) -> str:
+        """The last text given to :meth:`record_dispute`, unless a repair or a forced recovery followed. Raises OSError."""
+        path, owner = join(self.path, DISPUTED), self._owner()
+        content = read_file(path, self._files) if self._files.exists(path) else b""
+        return content.removeprefix(owner).decode(errors="replace") if content.startswith(owner) else ""
+
+    def record_dispute(self, text: str) -> None:
+        """Durably record why the state must not be served, or an empty string once it may. Raises OSError."""
+        write_file(self.path, DISPUTED, self._owner() + text.encode(), self._files)
 
     def _owner(self) -> bytes:
         return f"{self.identity.cluster_id} {self.disk_id}\n".encode()

@@ -87,6 +87,8 @@ class Core:
     """The reason why apply is paused, or an empty string. A paused replica keeps replicating and voting."""
     state_invalid: bool = False
     """Whether the state is partially updated or known to be wrong. If so, reads, snapshots and apply are suspended."""
+    dispute: str = ""
+    """Why this replica refuses reads and writes (:mod:`raftkv.consensus.repair.dispute`), or an empty string."""
     changed: bool = True
     """Whether some state has changed that needs a full :meth:`Replica.tick`, not just the commit and apply of
     :meth:`Replica.advance`.

@@ -440,10 +440,12 @@ class RaftNode:
     def refusal(self) -> RaftKVError | None:
         """Return the error with which to fail requests immediately, or None if they may proceed or wait for a leader.
 
-        Requests fail if this node is halted, isolated or not a member. A node that was removed or not yet added replies
-        CLUSTERDOWN, which makes cluster clients rediscover the members.
+        Requests fail if this node is halted, isolated or not a member, or if its state is disputed. A node that was removed
+        or not yet added replies CLUSTERDOWN, which makes cluster clients rediscover the members.
         """
-        halted = self.replica.core.halted
+        halted, dispute = self.replica.core.halted, self.replica.core.dispute
+        if dispute and not halted:
+            return Cause.DISPUTED.error(dispute)
         if not halted and self.leader_id:  # fast path: called before every read
             return None
         if self.replica.membership.latest.get(self.me.node_id) is None:
@@ -455,7 +457,7 @@ class RaftNode:
 
     def read_barrier(self, done: ReadReady) -> None:
         replica = self.replica
-        if not replica.core.is_leader and (refusal := self.refusal()) is not None:
+        if (replica.core.dispute or not replica.core.is_leader) and (refusal := self.refusal()) is not None:
             done(0, refusal)
             return
         replica.reads.barrier(done)

@@ -13,9 +13,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Literal
+from typing import Final, Literal
 
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+
+_DISPUTED: Final = (
+    "the replicas differ, and this one may be wrong ({}); nothing was done. Start any member that is down, or choose "
+    "the correct replica with RAFT.REPAIR"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +43,7 @@ class Cause(Enum):
     STOPPED = CauseInfo("write", "this node had stopped", NodeStoppedError, "{}")
     NOT_LEADER = CauseInfo("write", "this node is not the leader", NoLeaderError, "this node is not the leader")
     LOG_FAILED = CauseInfo("write", "the disk has failed", NodeStoppedError, "the log cannot be written: {}")
+    DISPUTED = CauseInfo("write", "this replica differs from another, and may be wrong", NoLeaderError, _DISPUTED)
     HANDING_OVER = CauseInfo(
         "write", "leadership is being transferred", NoLeaderError, "leadership is being transferred to {}"
     )
@@ -86,6 +92,7 @@ class Cause(Enum):
     )
     # -- a read
     READ_STOPPED = CauseInfo("read", "this node has stopped", NodeStoppedError, "{}")
+    READ_DISPUTED = CauseInfo("read", "this replica differs from another, and may be wrong", NoLeaderError, _DISPUTED)
     READS_FULL = CauseInfo("read", "too many reads are waiting", BusyError, "{} reads are waiting; try again")
     READ_LATE = CauseInfo(
         "read",

@@ -519,6 +519,8 @@ class Replica:
             done(None, Cause.STOPPED.error(core.halted))
         elif not core.engine.is_leader:
             done(None, Cause.NOT_LEADER.error())
+        elif core.dispute and payload[0] == REGULAR:
+            done(None, Cause.DISPUTED.error(core.dispute))
         elif self.transfer.target:
             done(None, Cause.HANDING_OVER.error(self.transfer.target))
         elif len(self._pending) >= PENDING_MAX:

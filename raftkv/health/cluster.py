@@ -149,6 +149,7 @@ def assess(reports: Sequence[Report]) -> Health:
             (backup_problems if item.effect is Effect.BACKUP else problems).append(reason)
     unlinked = _broken_links(reports, running)
     serving = [member["node"] for member in members if member["node"] in by_node and member["state"] != "halted"]
+    is_stuck = view.status.get("apply_paused") or view.status.get("digest_conflict")
     return Health(
         outages=outages,
         problems=problems + [f"{a} has no link to {b}" for a, b in unlinked],
@@ -160,7 +161,7 @@ def assess(reports: Sequence[Report]) -> Health:
         has_backups=any("1" in {item.info.get("archive_enabled"), item.info.get("backup_enabled")} for item in reports),
         restorable_ms=_restorable_ms(reports),
         eventual_at=serving if outage and view.membership.get("eventual_databases") else [],
-        recovering=bool(outage) and not view.status.get("apply_paused") and _quorum_expected(members),
+        recovering=bool(outage) and not is_stuck and _quorum_expected(members),
         settling=bool(unlinked or {"lagging", "may_lack_entries"} & set(running.values())),
         round_trips_us={report.node: times for report in reports if report.node and (times := _round_trips(report))},
     )
@@ -253,7 +254,7 @@ def _state(
 
 
 def _why_behind(member: Fields, problems: list[Problem], *, failed_barrier: bool) -> str:
-    if any(problem.kind in {"stalled", "data_loss"} for problem in problems):
+    if any(problem.kind in {"stalled", "data_loss", "digest_conflict"} for problem in problems):
         return ""  # these name the cause
     if failed_barrier:
         return "it did not catch up with the leader in time"
@@ -276,6 +277,8 @@ def _outage(view: Report, members: list[Fields], reports: Sequence[Report], *, c
     if view.status.get("failed_index"):
         waiting = ", ".join(view.status["waiting_for"])
         return "apply is paused after a failed entry" + (f", waiting for {waiting}" if waiting else "")
+    if view.status.get("digest_conflict") and not view.confirmed:  # releases before 0.3.0 go on serving
+        return "digest conflict: the replicas differ; start any member that is down, or choose one with RAFT.REPAIR"
     if view.status.get("apply_paused") and (view.is_leader or not confirmed):  # it waits for a snapshot
         return f"apply is paused on {view.node or view.address}"
     if not leader:

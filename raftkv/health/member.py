@@ -54,7 +54,7 @@ KINDS: Final = {
     "unknown": Kind(255, Effect.UNHEALTHY, "it has a problem that this release does not know"),
     # Restart permits excuse the next two, so they must not hide any of the above.
     "disk_full": Kind(4, Effect.UNHEALTHY, "its disk is full"),
-    "digest_conflict": Kind(10, Effect.UNHEALTHY, "digest conflict between the replicas"),
+    "digest_conflict": Kind(10, Effect.NOT_SERVING, "digest conflict between the replicas"),
     "incarnation_conflict": Kind(
         14, Effect.ATTENTION, "a peer belongs to another incarnation or history of the cluster"
     ),

@@ -12,6 +12,7 @@ from raftkv import fast
 from raftkv.commands.registry import TABLE
 from raftkv.commands.scripts import arithmetic, runtime
 from raftkv.consensus.reads.read_index import ReadIndex
+from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.errors import CommandError
 from raftkv.eventual import contents, store
 from raftkv.machine.machine import StateMachine
@@ -115,6 +116,11 @@ def diverge_on_incrbyfloat():
 def skew_scripts():
     """Make ECHO return ``odd`` to scripts, which then compute other results than on other nodes."""
     inject(runtime, "_SPECIAL", runtime._SPECIAL | {b"ECHO": lambda _context, _argv: b"odd"})
+
+
+def skew_scripts_and_repair_nobody():
+    skew_scripts()
+    inject(StateRepair, "_serve", lambda _self, _peer, _index: False)
 
 
 def break_command(name):

@@ -44,7 +44,7 @@ def repairs(group):
 
 
 def conflicts(group):
-    return [member.id for member in group.members.values() if member.up and member.replica.verifier.unresolved]
+    return [member.id for member in group.members.values() if member.up and member.replica.core.dispute]
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -123,9 +123,9 @@ def test_without_a_majority_nothing_is_overwritten_until_an_operator_chooses(mak
         group.corrupt(member, value=member.id.encode())
     compare(group)
     group.write(3)
-    assert (conflicts(group), repairs(group), len(group.acknowledged)) == (group.ids, {}, 13)
+    assert (conflicts(group), repairs(group), len(group.acknowledged)) == (group.ids, {}, 10)
     wrong[0].call(wrong[0].replica.state_repair.start, [right.id], 0, "an operator chose")
-    group.until(lambda: not conflicts(group) and len(repairs(group)) == len(wrong))
+    group.until(lambda: not conflicts(group) and len(repairs(group)) == len(wrong), 3.0)
     group.check()
 
 
@@ -140,6 +140,48 @@ def test_a_voter_that_comes_back_decides(make):
     group.until(lambda: repairs(group))
     group.check()
     assert (conflicts(group), repairs(group)) == ([], {victim.id: 1})
+
+
+def test_a_conflict_outlasts_restarts_and_a_failover(make):
+    group = make(2)
+    group.corrupt(group.leader())
+    compare(group)
+    for member in group.members.values():
+        member.call(member.replica.snapshots.request)
+    group.run(1.0)
+    for member in (group.leader(), *group.followers()):
+        group.bounce(member, power=True)
+        assert conflicts(group) == group.ids
+        group.run(3.0)
+        outcome = group.submit()
+        group.until(outcome.__len__)
+        assert "RAFT.REPAIR" in outcome[0].message
+
+
+def test_a_replica_that_restarts_during_its_repair_does_not_serve_its_old_state(make):
+    group = make()
+    victim = group.followers()[0]
+    group.corrupt(victim)
+    victim.call(victim.replica.snapshots.request)
+    group.until(lambda: victim.replica.state_repair.active, step=0.001)
+    group.bounce(victim, power=True)
+    assert (conflicts(group), group.get(victim)) == ([victim.id], b"wrong")
+    group.until(lambda: not conflicts(group), 5.0)
+    group.check()
+
+
+def test_a_conflict_ends_soon_if_a_restart_cures_the_replica(make):
+    group = make(2)
+    victim = group.followers()[0]
+    group.corrupt(victim)
+    compare(group)
+    assert conflicts(group) == group.ids
+    group.leader().replica.verifier._digester.cpu_s = 10.0
+    group.bounce(victim)
+    group.until(lambda: not conflicts(group), 4.0)
+    group.bounce(victim, power=True)
+    assert not conflicts(group)
+    group.check()
 
 
 def behind_the_log(make):
@@ -160,7 +202,10 @@ def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make
     assert group.get(absent) == b"wrong"
     compare(group)
     assert (conflicts(group), repairs(group), group.get(good)) == (group.ids, {}, b"value:1")
-    assert f"copied from a leader: {absent.id}" in good.replica.verifier.unresolved
+    assert f"copied from a leader: {absent.id}" in good.replica.core.dispute
+    group.shut_down(good)
+    compare(group)
+    assert len(conflicts(group)) == 2
 
 
 def test_a_copy_counts_once_it_was_confirmed(make):

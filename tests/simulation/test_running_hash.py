@@ -7,7 +7,7 @@ import pytest
 from chaos.sim.simulation import pinned
 from raftkv.commands.scripts import runtime
 from raftkv.consensus.repair import running_hash
-from raftkv.consensus.repair.running_hash import PATIENCE_S, HashHistory
+from raftkv.consensus.repair.running_hash import HashHistory
 from raftkv.consensus.transport.messages import HashReport, HashRequest
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.protocol.encoder import encode_command
@@ -42,6 +42,9 @@ class Skewed(Cluster):
         found = {name: member.replica.core.counters.get(event) for name, member in self.members.items() if member.up}
         return {name: count for name, count in found.items() if count}
 
+    def refusing(self):
+        return [member for member in self.members.values() if member.up and member.replica.core.dispute]
+
     def lists(self, key):
         running = [member for member in self.members.values() if member.up]
         return [member.query([b"LRANGE", key, b"0", b"-1"], member.machine.stamp_ms) for member in running]
@@ -71,9 +74,14 @@ def test_a_follower_that_differs_stops_serving_within_a_second(make, script):
     group.run(3.0)  # until the members rest
     victim = group.followers()[0]
     group.results[victim.id] = b"odd"
+    others_stopped = []
+    for member in (group.leader(), group.followers()[1]):
+        member.replica.verifier.dispute.on_change = others_stopped.append
     group.call(b"EVAL", script, b"0")
     group.until(lambda: victim.replica.core.state_invalid, 0.5, step=0.001)
     await_repairs(group, [victim])
+    group.run(2.0)
+    assert not others_stopped
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5])
@@ -118,18 +126,85 @@ def test_a_former_leaders_results_stay_when_its_successor_has_acknowledged_other
     assert group.lists(b"queue:odd") == [[b"job"] * 2] * 3
 
 
-def test_the_majority_serves_again_if_the_leader_dies_before_it_has_repaired_them(make):
-    group = make()
+def lose_the_leader_during_the_repair(group):
     leader, followers = group.leader(), group.followers()
     group.results[leader.id], leader.snapshot_s = b"odd", lambda: 1.0
     group.call(b"EVAL", ENQUEUE, b"0")
     group.until(lambda: all(member.replica.core.state_invalid for member in followers), 1.0)
-    group.crash(leader, power=False)
-    group.until(lambda: not any(member.replica.core.apply_paused for member in followers), PATIENCE_S + 1)
-    group.write(2)
+    group.shut_down(leader)
+    group.run(15.0)
+    assert "RAFT.REPAIR" in group.call(b"SET", b"refused", b"1").message
+    assert group.refusing() == followers
+    return leader, followers
+
+
+def test_the_majority_waits_for_a_leader_that_dies_before_it_has_repaired_them(make):
+    group = make()
+    leader, followers = lose_the_leader_during_the_repair(group)
     leader.start()
-    group.until(lambda: group.counts("state_repairs_completed") == {leader.id: 1}, 5.0)
+    await_repairs(group, followers, 5.0)
+    assert (group.lists(b"queue:odd"), group.refusing()) == ([[b"job"]] * 3, [])
+
+
+def test_an_operator_can_give_up_what_a_lost_leader_acknowledged(make):
+    group = make()
+    leader, followers = lose_the_leader_during_the_repair(group)
+    for member in followers:
+        member.call(member.replica.verifier.keep_state)
+    group.write(2)
+    assert len(group.acknowledged) == 5
+    leader.start()
+    group.until(lambda: group.counts("state_repairs_completed") == {leader.id: 1})
     group.check()
+    assert (group.lists(b"queue:usual"), group.refusing()) == ([[b"job"]] * 3, [])
+
+
+def choose_the_former_leader(group, leader, followers):
+    group.run(25.0)
+    assert (len(group.refusing()), group.counts("state_repairs_started")) == (3, {})
+    followers[0].call(followers[0].replica.state_repair.start, [leader.id], 0, "an operator chose")
+    await_repairs(group, followers, 6.0)
+    assert (group.lists(b"queue:odd"), group.refusing()) == ([[b"job"]] * 3, [])
+
+
+def test_restarts_do_not_let_the_majority_overrule_the_leader_that_it_waits_for(make):
+    group = make()
+    leader, followers = lose_the_leader_during_the_repair(group)
+    for member in followers:
+        group.bounce(member, power=True)
+    group.run(15.0)
+    assert group.refusing() == followers
+    leader.start()
+    choose_the_former_leader(group, leader, followers)
+
+
+def lose_the_leader_before_any_comparison(group, odd):
+    leader, followers = group.leader(), group.followers()
+    leader.replica._handlers.pop(HashRequest)
+    group.results[odd.id] = b"odd"
+    group.call(b"EVAL", ENQUEUE, b"0")
+    group.shut_down(leader)
+    group.settle()
+    return leader, followers
+
+
+def test_only_an_operator_overrules_a_leader_that_has_restarted(make):
+    group = make()
+    leader, followers = lose_the_leader_before_any_comparison(group, group.leader())
+    leader.start()
+    group.until(lambda: len(group.counts("running_hashes_differed")) == 3)
+    group.until(lambda: len(group.refusing()) == 3, 1.0)
+    choose_the_former_leader(group, leader, followers)
+
+
+def test_followers_that_differ_without_their_leader_stop_until_it_returns(make):
+    group = make()
+    victim = group.followers()[0]
+    leader, followers = lose_the_leader_before_any_comparison(group, victim)
+    group.until(lambda: group.refusing() == followers, 1.0)
+    leader.start()
+    await_repairs(group, [victim], 6.0)
+    group.until(lambda: not group.refusing(), 2.0)
     assert group.lists(b"queue:usual") == [[b"job"]] * 3
 
 
@@ -151,8 +226,11 @@ def test_a_script_overwrites_nothing_while_an_operator_has_to_choose(make):
     leader = group.leader()
     group.corrupt(leader)
     leader.call(leader.replica.verifier.open_round)
-    group.until(lambda: all(member.replica.verifier.unresolved for member in group.members.values()))
-    group.call(b"EVAL", b"return redis.call('SET', 'copy', redis.call('GET', 'key:1'))", b"0")
+    group.until(lambda: all(member.replica.core.dispute for member in group.members.values()))
+    script = b"return redis.call('SET', 'copy', redis.call('GET', 'key:1'))"
+    assert "RAFT.REPAIR" in group.call(b"EVAL", script, b"0").message
+    leader.replica.verifier.dispute.settle()  # as if the script had been proposed just before the conflict
+    group.call(b"EVAL", script, b"0")
     group.run(3.0)
     assert len(group.counts("running_hashes_differed")) == 2
     assert not group.counts("state_repairs_started")

@@ -324,6 +324,7 @@ class SimMember:
         if profile.bandwidth:
             self.replica.replication.since_backlog_s = lambda peer: world.network.since_backlog_s(self.id, peer)
         self.replica.membership.record_former_disk = directory.record_former_disk
+        self.replica.verifier.dispute.persist(directory.dispute, directory.record_dispute)
         self._boots = {self.id: self.boot_id}
         self.replica.autopilot.boot_of = lambda member: self._boots.get(member, "")
         self.replica.placement.stable_s = self.replica.autopilot.stable_s = profile.stable_s

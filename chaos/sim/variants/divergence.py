@@ -123,7 +123,7 @@ class DivergenceSimulation(Simulation):
                 replica = member.replica
                 voters = replica.core.voters  # members may have left, so the healthy voters may no longer be a majority
                 is_stuck = self._copied() or 2 * len(set(healthy) & set(voters)) <= len(voters)
-                if healthy and member.up and replica.verifier.unresolved and is_stuck:
+                if healthy and member.up and replica.core.dispute and is_stuck:
                     member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
             self.scheduler.run_until(self.scheduler.now + 0.1)
         for member in self.members.values():

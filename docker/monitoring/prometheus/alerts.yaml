@@ -112,9 +112,10 @@ groups:
 
       - alert: RaftkvDigestConflict
         expr: raftkv_digest_conflict == 1
+        for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The replicas of {{ $labels.job }} hold different data, and no majority agrees"
+          summary: "{{ $labels.instance }} of {{ $labels.job }} differs from another replica, and serves no data"
           remedy: "Start the voters that are down. If all are up, choose the correct replica and run RAFT.REPAIR on the others."
 
       - alert: RaftkvBadValue

@@ -138,6 +138,8 @@ class ReadIndex:
         core = self._core
         if core.halted:
             done(Cause.READ_STOPPED.error(core.halted))
+        elif core.dispute:
+            done(Cause.READ_DISPUTED.error(core.dispute))
         elif len(self._confirmed) >= WAITING_MAX:
             done(Cause.READS_FULL.error(WAITING_MAX))
         else:

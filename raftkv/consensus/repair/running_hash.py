@@ -8,10 +8,12 @@ comparisons of full digests. Any message may be lost, because a range is asked f
 
 Two members compare their ranges in order and never pass a difference, so both stop at the same one. Then:
 
-* If one of them was the leader that proposed those entries, clients have received its results. The other stops serving and copies
-  its state, even if a majority differs from it.
-* Otherwise, or if the former leader cannot supply its state, full digests decide by majority
-  (:mod:`raftkv.consensus.repair.verification`).
+* The leader that proposed those entries has sent its results to clients. That process is a *witness* of the range, and so is
+  every member that has agreed with a witness. A replica that differs from a witness stops serving until it has copied the
+  witness's state, however long that takes and even if a majority differs too.
+* If neither is a witness, both stop serving, and full digests decide (:mod:`raftkv.consensus.repair.verification`).
+* A proposer that has restarted is no witness, because its replay may have given other results. They may also be the
+  acknowledged ones, so only an operator can overrule it.
 
 Caveat. The hash shows that two results differ, but not why. If a script reads a value that faulty memory has changed on
 the leader, the leader's state is copied with that value.
@@ -28,14 +30,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.consensus.core import Core
+from raftkv.consensus.repair.dispute import Dispute
 from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.consensus.transport.messages import HashReport, HashRequest
 from raftkv.util.callbacks import ignore
 
 INTERVAL_S: Final = 0.1
 """The minimum interval between requests to one member."""
-PATIENCE_S: Final = 5.0
-"""How long a replica waits for a silent or unwilling former leader to repair it, before it serves its own state again."""
+WITNESS_WAIT_S: Final = 0.4
+"""How long a replica that differs from another goes on serving, so that a witness can tell it that it is the right one."""
 ENTRIES_KEPT: Final = 32_768
 """At least this many of the last entries with computed writes can be compared. Each takes 16 bytes."""
 TERMS_KEPT: Final = 16
@@ -73,22 +76,29 @@ class HashHistory:
 class _Peer:
     compared: int = 0
     """The entry up to which nothing is left to compare with this peer."""
-    differs: bool = False
-    """Whether the next range is known to differ."""
-    is_disputed: bool = False
-    """Whether only a majority can settle that difference."""
-    disputes: bool = False
-    """Whether the peer said the same in its last request."""
+    differs_by: int = 0
+    """The end of the next range if that is known to differ, or 0."""
+    dispute_at: float = math.inf
+    """When that difference stops this replica, unless it is a witness by then."""
+
+
+@dataclass(slots=True)
+class _Term:
+    before: int
+    """The entry that precedes the term."""
+    leader: str
+    """Empty if this process did not see the term's leader."""
+    witnessed: int
+    """The entry up to which this replica's results in the term are known to be the acknowledged ones."""
 
 
 class RunningHash:
     """Compares one member's running hash with those of the others."""
 
-    def __init__(self, core: Core, repair: StateRepair, has_conflict: Callable[[], bool]) -> None:
-        """``has_conflict`` returns whether the states are known to differ already, and an operator has to choose."""
+    def __init__(self, core: Core, repair: StateRepair, dispute: Dispute) -> None:
         self._core = core
         self._repair = repair
-        self._has_conflict = has_conflict
+        self._dispute = dispute
         self.takes_part: Callable[[str], bool] = lambda _peer: False
         """Returns whether a member is connected, and its release has a running hash."""
         self._history = HashHistory(0)
@@ -96,12 +106,9 @@ class RunningHash:
         self._wanted = 0
         self._ask_at = -math.inf
         self._led_terms: deque[int] = deque(maxlen=TERMS_KEPT)
-        self._terms: deque[tuple[int, int]] = deque(maxlen=TERMS_KEPT)
-        """The recent terms, each after the index of the entry that precedes it."""
-        self.needs_majority = False
-        """Set when a difference appears that full digests have to settle. Whoever starts that comparison clears it."""
+        self._terms: deque[_Term] = deque(maxlen=TERMS_KEPT)
         self.on_diverged: Callable[[str, int, int], None] = ignore
-        """Called with a leader whose acknowledged results differ from this replica's, and the first and last entry."""
+        """Called with a witness whose results differ from this replica's, and the first and last entry."""
 
     # ------------------------------------------------------------ this member's hash
     def on_written(self, index: int, value: int) -> None:
@@ -111,26 +118,29 @@ class RunningHash:
     def on_elected(self) -> None:
         """Note that clients get this process's results for the entries of the current term."""
         self._led_terms.append(self._core.term)
+        if self._terms and self._core.log.term_at(self._terms[-1].before + 1) == self._core.term:
+            self._terms[-1].witnessed = _SPAN  # a sole voter applies its first entry in the tick that elects it
 
     def on_term(self, index: int, term: int) -> None:
         """Note the first entry of a term that this process applies."""
-        self._terms.append((index - 1, term))
+        leader = self._core.engine.leader_id if term == self._core.term else ""
+        self._terms.append(_Term(index - 1, leader, _SPAN if term in self._led_terms else 0))
 
     def restart(self, index: int) -> None:
         """Vouch only for the entries after ``index``, the last applied one."""
         self._history = HashHistory(index)
         self._peers.clear()
 
+    def _term_after(self, index: int) -> _Term:
+        return next((term for term in reversed(self._terms) if term.before <= index), _Term(0, "", 0))
+
     def _report(self, after: int, last: int) -> HashReport:
-        """Describe the first part of a range that is known here and lies within one term."""
-        after, has_led = max(after, self._history.start), False
-        for before, term in self._terms:
-            if before > after:
-                last = min(last, before)
-                break
-            has_led = term in self._led_terms
-        last = max(after, min(last, self._core.applied))
-        return HashReport(after, last, self._history.hash_of(after, last), has_led)
+        """Describe the first part of a range that is known here, lies within one term, and is witnessed wholly or not at all."""
+        after = max(after, self._history.start)
+        witnessed = self._term_after(after).witnessed
+        ends = [end for end in (witnessed, *(term.before for term in self._terms)) if end > after]
+        last = max(after, min(last, self._core.applied, *ends))
+        return HashReport(after, last, self._history.hash_of(after, last), witnessed > after)
 
     # ------------------------------------------------------------ comparing
     def want(self, index: int) -> None:
@@ -144,22 +154,27 @@ class RunningHash:
 
     def is_compared(self, index: int) -> bool:
         """Return whether no reachable member can still make this replica copy its state because of entries up to ``index``."""
-        return all(self._peers[peer].differs for peer in self._next_ranges(index))
+        return all(self._peers[peer].differs_by for peer in self._next_ranges(index))
 
     def tick(self) -> None:
         """Ask the other members for the ranges that remain to be compared."""
         core = self._core
         if core.monotonic() < self._ask_at or core.apply_paused:
             return
+        for name, peer in self._peers.items():
+            if core.monotonic() >= peer.dispute_at:
+                own = self._report(peer.compared, peer.differs_by)
+                peer.dispute_at = math.inf
+                if not (own.is_acknowledged and own.last == peer.differs_by):
+                    self._open_dispute(name, peer.differs_by)
         last = min(core.applied, max(self._wanted, self._history.last_written))
-        for peer, after in self._next_ranges(last).items():
+        for name, after in self._next_ranges(last).items():
             self._ask_at = core.monotonic() + INTERVAL_S
-            core.wire.send(peer, HashRequest(after, last, self._peers[peer].is_disputed))
+            core.wire.send(name, HashRequest(after, self._report(after, last).last, wants_round=False))
 
     def on_request(self, name: str, request: HashRequest) -> None:
-        peer = self._peers[name]
-        self.needs_majority |= request.is_disputed and not peer.disputes
-        peer.disputes = request.is_disputed
+        if request.wants_round:
+            self._dispute.wants_round = self._core.changed = True
         self.want(request.last)
         if not self._core.apply_paused:
             self._core.wire.send(name, self._report(request.after, request.last))
@@ -176,23 +191,40 @@ class RunningHash:
         elif report.value == history.hash_of(report.after, report.last):
             core.count("running_hashes_agreed")
             self.confirm(name, report.last)
-        elif not peer.is_disputed:
+            if report.is_acknowledged:
+                term = self._term_after(report.after)
+                term.witnessed = max(term.witnessed, report.last)
+        else:
             self._on_difference(name, report)
 
     def confirm(self, name: str, index: int) -> None:
         """Record that the entries up to ``index`` need no further comparison with a member."""
-        peer = self._peers[name]
-        if index > max(peer.compared, self._history.start):
-            peer.compared, peer.differs, peer.is_disputed = index, False, False
+        if index > max(self._peers[name].compared, self._history.start):
+            self._peers[name] = _Peer(index)
 
     def _on_difference(self, name: str, report: HashReport) -> None:
-        core, peer = self._core, self._peers[name]
-        is_new, peer.differs = not peer.differs, True
+        core, peer, last = self._core, self._peers[name], report.last
+        own = self._report(report.after, last)
+        if own.last != last:
+            return  # a part has been witnessed since the request, and is compared next
         core.count("running_hashes_differed")
-        if report.is_acknowledged and is_new and not self._has_conflict():
+        if report.is_acknowledged and not (own.is_acknowledged or core.dispute):
             core.count("digests_diverged")
-            reason = f"its results differ from those that {name} acknowledged by entry {report.last}"
-            self._repair.start([name], report.last, reason, patience_s=PATIENCE_S)
-            self.on_diverged(name, report.after + 1, report.last)
-        elif not self._report(report.after, report.last).is_acknowledged:
-            peer.is_disputed = self.needs_majority = True
+            self._dispute.open(last, f"its results by entry {last} differ from the acknowledged ones on {name}", name)
+            self._repair.start([name], last, core.dispute)
+            self.on_diverged(name, report.after + 1, last)
+        elif not peer.differs_by:
+            peer.compared, peer.differs_by = report.after, last
+            if report.is_acknowledged or (name == self._term_after(report.after).leader and not own.is_acknowledged):
+                self._open_dispute(name, last, may_be_acknowledged=True)
+            else:
+                peer.dispute_at = core.monotonic() + WITNESS_WAIT_S
+                core.changed = True  # a resting replica would miss that time
+
+    def _open_dispute(self, name: str, index: int, *, may_be_acknowledged: bool = False) -> None:
+        reason = f"its results by entry {index} differ from those on {name}"
+        if may_be_acknowledged:
+            self._dispute.open(index, f"{reason}, which clients may have received", name)
+        else:
+            self._dispute.open(index, reason)
+        self._dispute.wants_round = True

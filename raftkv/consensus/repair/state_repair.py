@@ -15,7 +15,6 @@ detected again. If it crashes after the rename, it restarts with the repaired st
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -53,9 +52,8 @@ class StateRepair:
         """The members that may supply a snapshot to repair this replica. Requests go to the first."""
         self._index = 0
         self._request_due = self._last_reply = self._last_receiving = 0.0
-        self._patience_s, self._last_accepted = math.inf, 0.0
         self.on_abandoned: Callable[[], None] = ignore
-        """Called when a repair has run out of patience, and was cancelled. Apply is still paused."""
+        """Called when an operator has cancelled a repair. Apply is still paused."""
         self.on_repaired: list[Callable[[str, int], None]] = []
         """Called when a repair completes and apply resumes, with the member that supplied the snapshot and the
         snapshot's index.
@@ -67,11 +65,11 @@ class StateRepair:
         """Whether this replica is waiting for a snapshot that repairs it."""
         return bool(self._sources)
 
-    def start(self, sources: Sequence[str], index: int, reason: str, patience_s: float = math.inf) -> None:
+    def start(self, sources: Sequence[str], index: int, reason: str) -> None:
         """Start a repair: pause apply until another member's snapshot has replaced this replica's state.
 
         The snapshot must include log entry ``index``. The members in ``sources`` are asked in turn until one sends it.
-        They must all support :class:`RepairRequest`. If none accepts a request for ``patience_s``, the repair is abandoned.
+        They must all support :class:`RepairRequest`.
 
         A call during a repair replaces the list of members and may raise the required index. A transfer in progress
         continues if it meets the new requirements.
@@ -89,7 +87,6 @@ class StateRepair:
             core.count("state_repairs_started")
             self._index, core.changed = 0, True
         self._sources, self._index = others, max(self._index, index)
-        self._patience_s, self._last_accepted = patience_s, core.monotonic()
         self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = self, True
         core.apply_paused, core.state_invalid = reason, True
 
@@ -115,12 +112,6 @@ class StateRepair:
         now = core.monotonic()
         if receiver.is_complete:
             self._restart_timers()
-            self._last_accepted = now
-            return
-        if now - self._last_accepted > self._patience_s:
-            core.count("state_repairs_abandoned")
-            self.cancel()
-            self.on_abandoned()
             return
         if receiver.is_receiving:
             self._last_receiving = now
@@ -137,7 +128,7 @@ class StateRepair:
         if not self.active or peer != self._sources[0]:
             return
         if message.accepted:
-            self._last_reply = self._last_accepted = self._core.monotonic()
+            self._last_reply = self._core.monotonic()
         elif not self._snapshots.receiver.is_complete:
             self.try_next_source()
 

@@ -7,10 +7,11 @@ member with a different digest replaces its state with a snapshot from a member 
 (:mod:`raftkv.consensus.repair.state_repair`). Rounds write nothing to the log, so they work on an idle cluster and are
 not repeated on replay.
 
-Without a majority no replica is known to be wrong, so none is overwritten or stopped. The disagreement is reported, and
-rounds repeat until a missing voter or an operator resolves it. A follower that has just loaded a leader's snapshot is
-not independent evidence, because that leader may have diverged. Such followers cannot tip a comparison, or they could
-outvote the last good replica.
+Without a majority no replica is known to be right, so none is overwritten and none serves
+(:mod:`raftkv.consensus.repair.dispute`). Rounds repeat until a missing voter or an operator resolves it. A follower that has
+just loaded a leader's snapshot is not independent evidence, because that leader may have diverged. Such followers cannot
+tip a comparison, or they could outvote the last good replica. Neither can one that contradicts what a leader may have
+acknowledged.
 
 What scripts and hooks write is compared continuously (:mod:`raftkv.consensus.repair.running_hash`). A member holds its
 digest back until that comparison has reached the round's entry, so that a majority does not undo results that a leader
@@ -26,11 +27,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, TypeAlias
 
+from msgspec.structs import replace
+
 from raftkv.consensus.core import Core
+from raftkv.consensus.repair.dispute import Dispute
 from raftkv.consensus.repair.running_hash import RunningHash
 from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.consensus.snapshots.manager import Snapshots
-from raftkv.consensus.transport.messages import DigestReport, DigestRequest
+from raftkv.consensus.transport.messages import DigestReport, DigestRequest, HashRequest
 
 PERIOD_S: Final = 480.0
 """The maximum interval between comparisons of the replicas' state digests. It leaves two minutes for a comparison to
@@ -50,6 +54,8 @@ CPU_SHARE: Final = 0.005
 """The largest share of a core that state digests may use. Comparisons are spaced out to respect it, but by no more than
 PERIOD_S.
 """
+DISPUTED_CPU_SHARE: Final = 0.1
+"""The same share on a replica that serves nothing until a comparison succeeds."""
 HOLD_S: Final = 2.0
 """The longest time for which a digest waits for a member that does not answer with its running hash."""
 ROUNDS_KEPT: Final = 8
@@ -85,9 +91,7 @@ class _Round:
     digests: dict[str, int] = field(default_factory=dict)
     """The digests by node id."""
     copies: set[str] = field(default_factory=set)
-    """The members whose state was loaded from a leader's snapshot and not verified since, so that their digests are not
-    independent evidence.
-    """
+    """The members whose digests are not independent evidence (``DigestReport.copied``)."""
     outcome: Outcome | None = None
 
 
@@ -110,7 +114,11 @@ class DigestVerifier:
         """Whether the last digest was started but has not produced a result."""
         self._held: tuple[DigestReport, float] | None = None
         """This replica's digest until it is sent, and the time at which it is sent in any case."""
-        self.running_hash = RunningHash(core, repair, lambda: bool(self.unresolved))
+        self.dispute = Dispute(core)
+        self._reachable: list[str] = []
+        """The peers that were connected when the last round began."""
+        self._ask_at = 0.0
+        self.running_hash = RunningHash(core, repair, self.dispute)
         snapshots.on_loaded = self.running_hash.restart
         self._due: tuple[int, int] | None = None
         self.due_index = 0
@@ -120,15 +128,11 @@ class DigestVerifier:
         a majority. Both are initially its start time.
         """
         self._repairing = False
-        self.unresolved = ""
-        """A description of the mismatch if the replicas' digests differ and no digest has a majority;
-        otherwise empty.
-        """
         self.on_outcome: Callable[[Outcome, int, Mapping[str, int]], None] = lambda _outcome, _index, _digests: None
         """Called with the outcome, the log index and each member's digest when a comparison is decided, and again if a
         late digest changes the outcome.
         """
-        repair.on_repaired.append(self._on_repaired)
+        repair.on_repaired.append(lambda _source, _index: self._trust_state())
 
     def enable(self, digester: Digester, interval: int, takes_part: Callable[[str], bool]) -> None:
         """Start comparing state digests across replicas every ``interval`` log entries, or less often if computing the
@@ -159,9 +163,33 @@ class DigestVerifier:
                 report = DigestReport(*self._own, self._rounds[self._own].index, digest, copied)
                 self._release(is_forced=True)
                 self._held = report, core.monotonic() + HOLD_S
-        elif core.is_leader and not (core.apply_paused or self._held) and self._is_due(digester.cpu_s):
-            self.open_round()
+        elif not (core.apply_paused or self._held):
+            if self._needs_round(digester.cpu_s):
+                self._ask_for_round()
+            elif core.is_leader and self._is_due(digester.cpu_s):
+                self.open_round()
         self._release(is_forced=False)
+
+    def _needs_round(self, cpu_s: float) -> bool:
+        """Return whether a dispute calls for a comparison ahead of the schedule."""
+        core = self._core
+        if not (core.dispute or self.dispute.wants_round):
+            return False
+        now = core.monotonic()
+        if now < self._ask_at or self.due_index > core.applied:
+            return False
+        if self._is_unfinished:
+            return now - self._last_began >= INTERVAL_AFTER_FAILURE_S
+        has_news = self.dispute.wants_round or any(peer not in self._reachable for peer in self._peers())
+        return has_news or now - self._last_began >= max(RETRY_S, cpu_s / DISPUTED_CPU_SHARE)
+
+    def _ask_for_round(self) -> None:
+        core = self._core
+        self._ask_at = core.monotonic() + INTERVAL_MIN_S
+        if core.is_leader:
+            self.open_round()
+        elif (leader := core.engine.leader_id) in core.other_members and self.running_hash.takes_part(leader):
+            core.wire.send(leader, HashRequest(0, 0, wants_round=True))
 
     def _release(self, *, is_forced: bool) -> None:
         """Send and count this replica's digest, unless it has to wait for the running hash."""
@@ -172,6 +200,8 @@ class DigestVerifier:
             self._held = None
         elif is_forced or core.monotonic() >= deadline or self.running_hash.is_compared(report.index):
             self._held = None
+            if self.dispute.awaited:
+                report = replace(report, copied=True)
             for peer in self._peers():
                 core.wire.send(peer, report)
             self.on_report(core.node_id, report)
@@ -179,7 +209,7 @@ class DigestVerifier:
     def _is_due(self, cpu_s: float) -> bool:
         core = self._core
         elapsed = core.monotonic() - self._last_began
-        if elapsed >= PERIOD_S or (self.running_hash.needs_majority and not self._is_unfinished):
+        if elapsed >= PERIOD_S:
             return True
         rest_s = INTERVAL_AFTER_FAILURE_S if self._is_unfinished else INTERVAL_MIN_S
         if elapsed < max(rest_s, cpu_s / CPU_SHARE) or not (peers := self._peers()):
@@ -196,7 +226,6 @@ class DigestVerifier:
         """
         core = self._core
         self._opened += 1
-        self.running_hash.needs_majority = False
         # Ask for the digest at the leader's last index. No member can have applied beyond it, and the request reaches
         # each member before any later entry does.
         request = DigestRequest(core.term, self._opened, core.log.last_index)
@@ -214,7 +243,7 @@ class DigestVerifier:
             return
         if self._due in self._rounds:
             self._decide(self._rounds[self._due], is_over=True)
-        self._last_began = core.monotonic()
+        self._last_began, self._reachable, self.dispute.wants_round = core.monotonic(), self._peers(), False
         self._round(name, message.index)
         self._due, self.due_index = name, message.index
         self.running_hash.want(message.index)
@@ -241,6 +270,8 @@ class DigestVerifier:
         for member, digest in one.digests.items():
             if digest == one.digests.get(self._core.node_id):
                 self.running_hash.confirm(member, one.index)
+                if member == self.dispute.awaited:
+                    self._settle(one)
         self._decide(one, is_over=False)
 
     def _round(self, name: tuple[int, int], index: int) -> _Round:
@@ -259,20 +290,26 @@ class DigestVerifier:
             count < witnesses[majority_digest] for other, count in witnesses.items() if other != majority_digest
         ):
             is_confirmed = witnesses[majority_digest] > 1 or votes[majority_digest] == len(core.voters)
-            if is_confirmed and core.node_id in one.copies and one.digests[core.node_id] == majority_digest:
-                self._snapshots.is_unconfirmed_copy = False
+            if is_confirmed and one.digests.get(core.node_id) == majority_digest and not self.dispute.awaited:
+                self._settle(one)
+                if core.node_id in one.copies:
+                    self._snapshots.is_unconfirmed_copy = False
             self._follow_majority(one, majority_digest)
             return
         awaited = [voter for voter in core.voters if voter == core.node_id or self._takes_part(voter)]
         if len(votes) > 1 and (is_over or all(voter in one.digests for voter in awaited)):
-            self.unresolved = f"no majority at entry {one.index}: {describe(one.digests)}"
+            reason = f"no majority at entry {one.index}: {describe(one.digests)}"
             if one.copies:
-                self.unresolved += f"; copied from a leader: {' '.join(sorted(one.copies))}"
+                reason += f"; contradicting or copied from a leader: {' '.join(sorted(one.copies))}"
+            self.dispute.open(one.index, reason)
             self._conclude(one, "no_majority")
+
+    def _settle(self, one: _Round) -> None:
+        if one.index >= self.dispute.index and not self._repair.active:
+            self.dispute.settle()
 
     def _follow_majority(self, one: _Round, majority_digest: int) -> None:
         core, own = self._core, one.digests.get(self._core.node_id)
-        self.unresolved = ""
         if own == majority_digest:
             if one.outcome in {None, "no_majority"}:
                 self.verified_at = core.monotonic()
@@ -284,6 +321,7 @@ class DigestVerifier:
             self._repairing = True
             sources = sorted(member for member, digest in one.digests.items() if digest == majority_digest)
             reason = core.apply_paused or f"its state differs from the majority's at entry {one.index}"
+            self.dispute.open(one.index, reason)
             self._repair.start(sources, one.index, reason)
         if own is not None:
             self._conclude(one, "diverged")
@@ -294,10 +332,20 @@ class DigestVerifier:
             self._core.count(f"digests_{outcome}")
             self.on_outcome(outcome, one.index, one.digests)
 
-    def _on_repaired(self, _source: str, _index: int) -> None:
-        """Discard all digest comparisons after this replica was repaired, because their digests describe the state that
-        was replaced.
-        """
+    def keep_state(self) -> None:
+        """End a dispute in favor of this replica's state, as an operator has decided."""
+        if self._repair.active:
+            self._repair.cancel()
+            self._repair.on_abandoned()
+        self.running_hash.restart(self._core.applied)
+        self._snapshots.is_unconfirmed_copy = False
+        self._trust_state()
+
+    def _trust_state(self) -> None:
+        """Serve again after a repair or an operator's decision, and discard the comparisons that came before it."""
+        # Unless a majority has decided, the other side may be waiting for an agreement.
+        self.dispute.wants_round = bool(self._core.dispute) and not self._repairing
+        self.dispute.settle()
         self._repairing, self._own, self._held = False, None, None
         self._rounds.clear()
 

@@ -276,8 +276,8 @@ class DigestReport(Struct, frozen=True):
     index: int
     digest: int
     copied: bool
-    """Whether the sender's state was loaded from a leader's snapshot and not verified since, so that its digest is not
-    independent evidence.
+    """Whether the digest is not independent evidence: the sender's state was loaded from a leader's snapshot and not
+    verified since, or it contradicts results that a leader may have acknowledged.
     """
 
 
@@ -288,8 +288,8 @@ class HashRequest(Struct, frozen=True):
 
     after: int
     last: int
-    is_disputed: bool
-    """Whether the sender has found that they differ, and needs a comparison of full digests."""
+    wants_round: bool
+    """Whether the sender asks the leader for a comparison of full digests."""
 
 
 class HashReport(Struct, frozen=True):
@@ -299,7 +299,7 @@ class HashReport(Struct, frozen=True):
     last: int
     value: int
     is_acknowledged: bool
-    """Whether the sender proposed these entries, so that clients have received its results."""
+    """Whether the sender's results are known to be those that the leader sent to clients."""
 
 
 class Ping(Struct, frozen=True):

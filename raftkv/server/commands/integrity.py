@@ -4,6 +4,7 @@ state to copy when no majority of replicas agrees.
 
 from __future__ import annotations
 
+from raftkv.commands.args import syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.context import ServerContext
@@ -28,15 +29,21 @@ def raft_verify(context: ServerContext, _argv: Argv) -> Reply:
 
 @command(
     "RAFT.REPAIR",
-    arity=2,
+    arity=-2,
     flags="admin noscript no_multi",
     group="raft",
     since=_SINCE,
     scope="server",
-    syntax="node-id",
-    summary="Start replacing this node's state with another member's. The old snapshots are kept.",
+    syntax="node-id | NO ONE",
+    summary="Start replacing this node's state with another member's. The old snapshots are kept. NO ONE declares a disputed state correct.",
     complexity="O(N) with N the number of keys",
 )
 def raft_repair(context: ServerContext, argv: Argv) -> Reply:
-    context.node.integrity.repair_from(argv[1].decode("utf-8", "replace"))
+    match argv[1:]:
+        case [source]:
+            context.node.integrity.repair_from(source.decode("utf-8", "replace"))
+        case [no, one] if (no.upper(), one.upper()) == (b"NO", b"ONE"):
+            context.node.integrity.keep_state()
+        case _:
+            raise syntax_error()
     return OK

@@ -24,7 +24,8 @@ def group_health(node: Node) -> Health:
     """Assess this node's Raft group without asking any member. The leader knows the most."""
     fields, membership = _fields(node), decoded(membership_fields(node))
     # A leader without a quorum steps down, so having one stands in for a read barrier.
-    return assess([Report(fields["node"], "", membership, fields, confirmed=bool(membership["leader_id"]))])
+    confirmed = bool(membership["leader_id"]) and not fields["digest_conflict"]
+    return assess([Report(fields["node"], "", membership, fields, confirmed=confirmed)])
 
 
 def decoded(reply: Any) -> Any:

@@ -54,6 +54,9 @@ class Integrity(Component):
         machine.on_computed_writes = replica.verifier.running_hash.on_written
         replica.verifier.running_hash.on_diverged = self._on_results_differ
         machine.verifier.on_mismatch = self._on_window_mismatch
+        replica.verifier.dispute.on_change = self._on_dispute
+        if replica.core.dispute:
+            self._on_dispute(replica.core.dispute)
 
     def attach(self, events: GroupEvents) -> None:
         events.snapshot_written.subscribe(self.on_snapshot)
@@ -63,10 +66,16 @@ class Integrity(Component):
         if outcome != "agreed":
             self._log.error(_EVENTS[outcome], index=index, digests=describe(digests))
 
-    def _on_results_differ(self, leader: str, first: int, last: int) -> None:
+    def _on_dispute(self, reason: str) -> None:
+        if reason:
+            self._log.error("this replica may be wrong, and refuses reads and writes", reason=reason)
+        else:
+            self._log.info("the difference is settled, and this replica serves again")
+
+    def _on_results_differ(self, source: str, first: int, last: int) -> None:
         self._log.error(
-            "a script or hook wrote something else here than the leader acknowledged; this replica copies its state",
-            leader=leader,
+            "a script or hook wrote something else here than the leader acknowledged; this replica is repaired",
+            source=source,
             first_index=first,
             last_index=last,
         )
@@ -113,10 +122,8 @@ class Integrity(Component):
 
     @property
     def unresolved(self) -> str:
-        """A message that describes the disagreement if the voters' state digests differ and no digest has a majority.
-        Otherwise empty.
-        """
-        return self._replica.verifier.unresolved
+        """How this replica differs from another while it may be the wrong one, and so serves no data. Otherwise empty."""
+        return self._replica.core.dispute
 
     @property
     def repairing(self) -> bool:
@@ -144,6 +151,15 @@ class Integrity(Component):
         if self._digester.running:
             raise CommandError("a comparison is in progress; nothing was done, try again", code="TRYAGAIN")
         self._replica.verifier.open_round()
+
+    def keep_state(self) -> None:
+        """Declare this node's disputed state correct. Raises CommandError if it is not disputed."""
+        if not self.unresolved:
+            raise CommandError("this node's state is not disputed; nothing was done")
+        if self._replica.apply_recovery.failed_index:
+            raise CommandError(f"{self._replica.core.apply_paused}; nothing was done, resolve that first")
+        self._log.warning("an operator declared this replica correct", dispute=self.unresolved)
+        self._replica.verifier.keep_state()
 
     def repair_from(self, source: str) -> None:
         """Start replacing this node's state with a snapshot from the member named ``source``. Raises RaftKVError if the

@@ -107,6 +107,7 @@ def make_replica(
     raft.links.address_book.routes, raft.links.address_book.connector = settings.peer_routes, connector
     raft.replica.election.on_waiting = report.warning
     raft.replica.appends.on_diverged = lambda: _exit_diverged(directory)
+    raft.replica.verifier.dispute.persist(directory.dispute, directory.record_dispute)
     membership = raft.replica.membership
     # A restored member knows no disk ids at first, so it would follow a cluster that empty members founded without it.
     membership.needs_all_founders = settings.bootstrap == "all" or is_restored_id(raft.me.cluster_id)

@@ -169,6 +169,8 @@ class WatchService(Component):
     def _deliver_pending(self) -> None:
         if self._raft.replica.core.halted:  # possibly mid-entry; a partial entry must not be delivered as complete
             self._end(self._watchers.values(), NoLeaderError("this node has halted; resume on another node"))
+        elif self._raft.replica.core.dispute:
+            self._end(self._watchers.values(), NoLeaderError("this replica may be wrong; resume on another node"))
         if self._failed:
             self._fail_all()
         with contain("listener", self._fail_all):

@@ -19,5 +19,5 @@ class DigestProposer(Component):
 
     def _on_digest(self, index: int, digest: int) -> None:
         # While the replicas disagree this digest may be wrong, and nodes of older releases halt on a mismatch.
-        if self._raft.is_leader and not self._raft.replica.verifier.unresolved:
+        if self._raft.is_leader and not self._raft.replica.core.dispute:
             self._proposer.add(PendingGroup(digest_group(index, digest), [], 2, lambda _result, _error: None))

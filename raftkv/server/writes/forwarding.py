@@ -171,7 +171,9 @@ class Forwarder(Component):
         was_scheduled = bool(self._outbox or self._returned)
         # Also take the requests still queued in the proposer, so that they cannot overtake ``requests``.
         for request in (*requests, *self._proposer.take_back()):
-            if request.is_remote:
+            if request.is_remote and self._raft.is_leader and (refusal := self._raft.refusal()) is not None:
+                request.fail(BusyError(f"the leader refuses writes: {refusal.message}"))  # resending would hide why
+            elif request.is_remote:
                 request.fail(NoLeaderError("this node is not the leader; nothing was done"))  # its origin node retries
             else:
                 self._returned += _sendable(request)

@@ -6,6 +6,8 @@ no hook for this. INCRBYFLOAT is used because the fast path does not bypass its 
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from chaos.cluster import Cluster, wait_until
@@ -33,8 +35,17 @@ def metric(cluster: Cluster, place: int, name: str) -> float:
     return next(float(line.split()[1]) for line in lines if line.startswith(f"raftkv_{name} "))
 
 
+def elected(cluster: Cluster) -> int:
+    """Wait for a leader, which need not serve."""
+
+    def leaders() -> list[int]:
+        return [place for place in cluster.running if (cluster.status(place) or {}).get("role") == "leader"]
+
+    return wait_until(leaders, "a leader")[0]
+
+
 def verify_until(cluster: Cluster, condition, what: str) -> None:
-    wait_until(lambda: condition() or (call(cluster, cluster.leader(), "RAFT.VERIFY") and False), what)
+    wait_until(lambda: condition() or (call(cluster, elected(cluster), "RAFT.VERIFY") and False), what)
 
 
 def lead(cluster: Cluster, place: int) -> None:
@@ -90,19 +101,82 @@ def test_a_script_with_other_results_is_caught_without_digests_and_acknowledged_
     assert [call(cluster, place, "LRANGE", "done", 0, -1) for place in range(3)] == [[b"job"]] * 3
 
 
-def test_two_diverged_voters_report_a_conflict_and_serve_until_an_operator_chooses(make_cluster):
+def assert_refuses_data(cluster: Cluster, place: int) -> None:
+    requests = [
+        ["GET poisoned"],
+        ["READ LOCAL", "GET poisoned"],
+        ["READ BOUNDED 100000", "SCAN 0"],
+        ["SET refused 1"],
+        ["MULTI", "INCR refused", "EXEC"],
+        ["EVAL return(1) 0"],
+        ["BLPOP refused 0"],
+        ["XREAD BLOCK 0 STREAMS refused 0"],
+    ]
+    for commands in requests:
+        with cluster.connect(place) as connection:
+            reply = [str(connection.call(*command.split())) for command in commands][-1]
+        assert re.search(r"CLUSTERDOWN the replicas differ.* nothing was done.* RAFT\.REPAIR", reply), commands
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["it returns", "an operator gives it up"])
+def test_replicas_wait_for_the_leader_whose_acknowledged_results_differ(make_cluster, returns):
+    cluster = make_cluster(3, start=False)
+    cluster.may_diverge = True
+    cluster.patches[0] = Patch.of(bugs.skew_scripts_and_repair_nobody)
+    cluster.start_all()
+    cluster.wait_ready()
+    lead(cluster, 0)
+    assert "not disputed" in str(call(cluster, 1, "RAFT.REPAIR", "NO", "ONE"))
+    assert call(cluster, 0, "EVAL", "return redis.call('SET', 'result', redis.call('ECHO', 'usual'))", 0) == "OK"
+    wait_until(lambda: all(metric(cluster, place, "state_repair_active") for place in (1, 2)), "both wait for n1")
+    cluster.kill(0)
+    elected(cluster)
+    for place in (1, 2):
+        assert_refuses_data(cluster, place)
+    if returns:
+        cluster.patches[0] = Patch.of(bugs.skew_scripts)
+        cluster.start(0)
+    else:
+        assert "syntax" in str(call(cluster, 1, "RAFT.REPAIR", "n1", "n3"))
+        assert call(cluster, 1, "RAFT.REPAIR", "no", "one") == call(cluster, 2, "RAFT.REPAIR", "n2") == "OK"
+    expected = [b"odd" if returns else b"usual", None]
+    wait_until(lambda: all(call(cluster, place, "MGET", "result", "refused") == expected for place in (1, 2)), "reads")
+
+
+def test_a_leader_that_may_be_wrong_refuses_the_writes_of_a_follower_that_serves(make_cluster):
+    cluster = start(make_cluster, 2, [0], election_timeout_ms=1000)
+    call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)
+    verify_until(cluster, lambda: all(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both see it")
+
+    def write() -> str:
+        call(cluster, follower := 1 - elected(cluster), "RAFT.REPAIR", "NO", "ONE")  # until the next comparison
+        reply = str(call(cluster, follower, "SET", "refused", 1))
+        assert reply != "OK"
+        return reply
+
+    wait_until(lambda: "TRYAGAIN the leader refuses writes: the replicas differ" in write(), "the leader's refusal")
+
+
+def test_two_diverged_voters_refuse_data_until_an_operator_chooses(make_cluster):
     cluster = start(make_cluster, 2, [0])
+    assert call(cluster, 0, "ACL", "SETUSER", "operator", "on", ">secret", "+@all") == "OK"
     call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)
     verify_until(cluster, lambda: all(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both see it")
     assert "no majority" in cluster.status(1)["digest_conflict"]
     assert "RAFT.REPAIR" in cluster.log(1)
-    assert [call(cluster, place, "GET", "poisoned") for place in (0, 1)] == [b"2", b"1"]
-    assert "only the leader" in str(call(cluster, cluster.follower(), "RAFT.VERIFY"))
+    for place in (0, 1):
+        assert_refuses_data(cluster, place)
+        cluster.kill(place)
+        cluster.start(place)
+        wait_until(lambda place=place: (cluster.status(place) or {}).get("leader_id"), "a leader")
+        assert_refuses_data(cluster, place)
+        assert call(cluster, place, "AUTH", "operator", "secret") == call(cluster, place, "SAVE") == "OK"
+    assert "only the leader" in str(call(cluster, 1 - elected(cluster), "RAFT.VERIFY"))
     for source in ("n1", "n9", b"\xff"):
         assert "must be another member (n2); nothing was done" in str(call(cluster, 0, "RAFT.REPAIR", source))
     assert call(cluster, 0, "RAFT.REPAIR", "n2") == "OK"
     wait_until(lambda: metric(cluster, 0, "state_repairs_total"), "n1 is repaired")
-    verify_until(cluster, lambda: not any(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both agree")
+    wait_until(lambda: not any(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both agree")
     assert call(cluster, 0, "GET", "poisoned") == b"1"
     cluster.kill(1)
     wait_until(lambda: cluster.status(0)["role"] != "leader" and not cluster.status(0)["leader_id"], "n2 is missed")

@@ -17,6 +17,7 @@ from raftkv.cli.cluster.survey import check_health
 from raftkv.errors import RaftKVError
 from raftkv.health import assess_shards
 from tests.injected import bugs, impairments
+from tests.integration.consensus.test_digest import elected
 from tests.integration.web import ApiClient, ask
 from tests.ports import free_ports
 
@@ -41,7 +42,7 @@ class Surfaces:
 
     def verdicts(self):
         cluster = self.cluster
-        metrics = ask(cluster, "RAFT.METRICS", at=cluster.leader()).decode()
+        metrics = ask(cluster, "RAFT.METRICS", at=elected(cluster)).decode()
         yield "metrics", "".join(re.findall(r'raftkv_health\{verdict="(\w+)"\} 1', metrics))
         yield "shards status", assess_shards(json.loads(ask(cluster, "RAFT.SHARDS", "STATUS"))).verdict
         yield "console", self.web("GET /cluster").ok["health"]
@@ -49,13 +50,13 @@ class Surfaces:
         yield "operator", observe(self.endpoints).health.verdict
         yield "cluster status", check_health(self.endpoints[0]).verdict
 
-    def agree(self, verdict):
+    def agree(self, verdict, own=""):
         try:
             wait_until(lambda: all(found == verdict for _, found in self.verdicts()), verdict)
         except AssertionError as error:
             error.add_note(str(dict(self.verdicts())))
             raise
-        own = "healthy" if verdict == "healthy" else "degraded"  # n1 serves reads
+        own = own or ("healthy" if verdict == "healthy" else "degraded")  # n1 serves reads
         wait_until(lambda: json.loads(ask(self.cluster, "HEALTH"))["status"] == own, f"HEALTH is {own}")
 
     def refusal(self, node):
@@ -130,24 +131,27 @@ def test_rejected_writes_make_the_cluster_unavailable(surfaces):
     wait_until(lambda: "n3 is unhealthy: its disk is full" in surfaces.refusal("n2"), "the refusal")
 
 
-def test_a_digest_conflict_degrades_the_cluster_until_it_is_repaired(make_cluster):
+def test_a_digest_conflict_makes_the_cluster_unavailable_until_it_is_repaired(make_cluster):
     cluster = make_cluster(2, start=False, election_timeout_ms=1000)
     cluster.may_diverge = True
     surfaces = Surfaces(cluster, bugs.diverge_on_incrbyfloat)
 
     def has_conflict():
-        with cluster.connect(cluster.leader()) as connection:
+        with cluster.connect(elected(cluster)) as connection:
             connection.call("RAFT.VERIFY")  # refused while the last comparison runs
         return {bool(cluster.status(place)["digest_conflict"]) for place in (0, 1)}
 
     ask(cluster, "INCRBYFLOAT", "poisoned", 1)
     wait_until(lambda: has_conflict() == {True}, "the conflict")
-    surfaces.agree("degraded")
+    surfaces.agree("unavailable", own="unavailable")
+    assert not surfaces.serves_grpc()
+    assert "digest conflict" in str(surfaces.ready())
+    assert "RAFT.REPAIR" in str(surfaces.web("GET /keys"))
     assert "digest conflict" in check_health(surfaces.endpoints[1]).reasons[0]
     wait_until(lambda: not surfaces.refusal("n2"), "a permit, as for an upgrade")
     cluster.stop(1)
     cluster.start(1)
-    cluster.wait_ready()
+    wait_until(lambda: (cluster.status(1) or {}).get("leader_id"), "n2 is back")
     wait_until(lambda: has_conflict() == {True}, "the conflict after the restart")
     wait_until(lambda: not surfaces.refusal("n1"), "the next permit")
     ask(cluster, "RAFT.REPAIR", "n1", at=1)

@@ -180,6 +180,16 @@ def read_paused(trio, patch):
     trio.run("advance n2 5030")
 
 
+def disputed(trio, _patch):
+    trio.member().replica.verifier.dispute.open(1, "a test says so")
+    trio.write()
+
+
+def read_disputed(trio, _patch):
+    trio.member("n2").replica.verifier.dispute.open(1, "a test says so")
+    trio.read("n2", Consistency("local", 0))
+
+
 def syncs_full(trio, patch):
     patch.setattr(syncing_module, "WAITING_MAX", 0)
     trio.member().propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", b"x", b"1"]))), lambda *_: None)

@@ -25,7 +25,9 @@ class Node(RaftNode):
         self.reports, self._reported_halt, self._snapshot_waiters, self._snapshot_error = [], "", [], ""
         levels = ("info", "warning", "error")
         self._report = SimpleNamespace(**{level: partial(self._reported, level) for level in levels})
-        core = SimpleNamespace(halted="", committed=0, applied=0, is_leader=False, log=SimpleNamespace(failed=None))
+        core = SimpleNamespace(
+            halted="", committed=0, applied=0, dispute="", is_leader=False, log=SimpleNamespace(failed=None)
+        )
         self.replica = SimpleNamespace(tick=self._count, core=core, has_more_to_do=False)
 
     def _reported(self, level, event, **_fields):

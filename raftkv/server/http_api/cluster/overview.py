@@ -110,7 +110,9 @@ def _assess(reports: Mapping[str, Report], term: int, leader: str | None, member
 
     def confirmed(name: str) -> bool | None:
         membership = replies[name].membership
-        if (membership["term"], membership["leader_id"]) != (term, leader):
+        if (membership["term"], membership["leader_id"]) != (term, leader) or replies[name].status.get(
+            "digest_conflict"
+        ):
             return False
         return True if name == leader or leader not in replies else None
 

@@ -217,7 +217,7 @@ def integrity_metrics() -> tuple[Metric, ...]:
         Metric(
             "raftkv_digest_conflict",
             "gauge",
-            "1 while the voters' digests differ and none has a majority.",
+            "1 while this replica differs from another, may be wrong, and so serves no data.",
             unlabeled(lambda s: bool(s.node.integrity.unresolved)),
         ),
         Metric(
