@@ -9,6 +9,7 @@ from chaos.sim.simulation import pinned, run_checked
 from chaos.sim.variants.divergence import DivergenceSimulation
 from raftkv.consensus.repair import verification
 from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_AFTER_FAILURE_S, PERIOD_S, RETRY_S, DigestVerifier
+from raftkv.consensus.transport.messages import DigestRequest
 from raftkv.machine.sessions import Session
 from tests.repetition import in_soak, scaled, soak_after
 from tests.simulation.repair_cluster import Cluster
@@ -168,6 +169,15 @@ def test_a_replica_that_restarts_during_its_repair_does_not_serve_its_old_state(
     assert (conflicts(group), group.get(victim)) == ([victim.id], b"wrong")
     group.until(lambda: not conflicts(group), 5.0)
     group.check()
+
+
+def test_a_conflict_does_not_wait_for_the_round_of_a_deposed_leader(make):
+    group = make()
+    for member in group.members.values():
+        core, verifier = member.replica.core, member.replica.verifier
+        verifier.on_request("n1", DigestRequest(core.term - 1, 1, core.applied + 5))
+        verifier.dispute.open(core.applied, "a test says so")
+    group.until(lambda: not conflicts(group), 4.0)
 
 
 def test_a_conflict_ends_soon_if_a_restart_cures_the_replica(make):

@@ -107,24 +107,32 @@ class DivergenceSimulation(Simulation):
         right = max(found, key=found.count) if all(found) and self._copied() else None
         return [item for item, value in values.items() if value != right]
 
+    def heal(self) -> None:
+        super().heal()
+        self._choose()
+
+    def _choose(self) -> None:
+        """Keep starting the repairs that need an operator. Nothing can be written until then."""
+        diverged = self._diverged()
+        healthy = [item for item in self.ids if item not in diverged]
+        for member in map(self.members.__getitem__, diverged):
+            replica = member.replica
+            voters = replica.core.voters  # members may have left, so the healthy voters may no longer be a majority
+            is_stuck = self._copied() or 2 * len(set(healthy) & set(voters)) <= len(voters)
+            if healthy and member.up and replica.core.dispute.startswith("no majority") and is_stuck:
+                member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
+        self.scheduler.after(0.1, self._choose)
+
     def _drain(self) -> None:
         """Wait until every diverged replica is repaired, and raise Violation if that takes too long.
 
         A replica diverges by getting an extra key outside the Raft log. A diverged leader may copy that key to all
-        nodes in a snapshot, which also ends the wait. If the nodes cannot resolve a divergence themselves, start the
-        repair as an operator would.
+        nodes in a snapshot, which also ends the wait.
         """
         deadline = self.scheduler.now + REPAIRED_WITHIN_S
         while diverged := self._diverged():
-            healthy = [item for item in self.ids if item not in diverged]
             if self.scheduler.now >= deadline:
                 raise Violation("digest", f"{', '.join(diverged)} diverged and was not repaired")
-            for member in map(self.members.__getitem__, diverged):
-                replica = member.replica
-                voters = replica.core.voters  # members may have left, so the healthy voters may no longer be a majority
-                is_stuck = self._copied() or 2 * len(set(healthy) & set(voters)) <= len(voters)
-                if healthy and member.up and replica.core.dispute and is_stuck:
-                    member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
             self.scheduler.run_until(self.scheduler.now + 0.1)
         for member in self.members.values():
             assert isinstance(member, VerifyingMember)

@@ -115,8 +115,6 @@ class DigestVerifier:
         self._held: tuple[DigestReport, float] | None = None
         """This replica's digest until it is sent, and the time at which it is sent in any case."""
         self.dispute = Dispute(core)
-        self._reachable: list[str] = []
-        """The peers that were connected when the last round began."""
         self._ask_at = 0.0
         self.running_hash = RunningHash(core, repair, self.dispute)
         snapshots.on_loaded = self.running_hash.restart
@@ -176,12 +174,22 @@ class DigestVerifier:
         if not (core.dispute or self.dispute.wants_round):
             return False
         now = core.monotonic()
-        if now < self._ask_at or self.due_index > core.applied:
+        # A former leader's round may name a truncated entry, which a log without writes never reaches again.
+        is_under_way = self.due_index > core.applied and self._due is not None and self._due[0] == core.term
+        if now < self._ask_at or is_under_way:
             return False
         if self._is_unfinished:
             return now - self._last_began >= INTERVAL_AFTER_FAILURE_S
-        has_news = self.dispute.wants_round or any(peer not in self._reachable for peer in self._peers())
-        return has_news or now - self._last_began >= max(RETRY_S, cpu_s / DISPUTED_CPU_SHARE)
+        # A member that has returned, or whose digest was lost, may settle the dispute.
+        rest_s = HOLD_S if None in self._last_digests() else RETRY_S
+        return self.dispute.wants_round or now - self._last_began >= max(rest_s, cpu_s / DISPUTED_CPU_SHARE)
+
+    def _last_round(self) -> _Round:
+        return self._rounds[max(self._rounds)] if self._rounds else _Round(0)
+
+    def _last_digests(self) -> set[int | None]:
+        """Return the digests of the reachable members in the last round, with None for any that is missing."""
+        return set(map(self._last_round().digests.get, (self._core.node_id, *self._peers())))
 
     def _ask_for_round(self) -> None:
         core = self._core
@@ -212,12 +220,11 @@ class DigestVerifier:
         if elapsed >= PERIOD_S:
             return True
         rest_s = INTERVAL_AFTER_FAILURE_S if self._is_unfinished else INTERVAL_MIN_S
-        if elapsed < max(rest_s, cpu_s / CPU_SHARE) or not (peers := self._peers()):
+        if elapsed < max(rest_s, cpu_s / CPU_SHARE) or not self._peers():
             return False
-        last = self._rounds[max(self._rounds)] if self._rounds else _Round(0)
-        if core.applied - last.index >= self._interval:
+        if core.applied - self._last_round().index >= self._interval:
             return True
-        found = {last.digests.get(member) for member in (core.node_id, *peers)}
+        found = self._last_digests()
         return elapsed >= RETRY_S and (len(found) > 1 or None in found)
 
     def open_round(self) -> None:
@@ -243,7 +250,7 @@ class DigestVerifier:
             return
         if self._due in self._rounds:
             self._decide(self._rounds[self._due], is_over=True)
-        self._last_began, self._reachable, self.dispute.wants_round = core.monotonic(), self._peers(), False
+        self._last_began, self.dispute.wants_round = core.monotonic(), False
         self._round(name, message.index)
         self._due, self.due_index = name, message.index
         self.running_hash.want(message.index)
