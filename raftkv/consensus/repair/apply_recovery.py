@@ -278,7 +278,7 @@ class ApplyRecovery:
 
     def _keep_state(self) -> None:
         """Go on without a repair. The next tick resumes, or rebuilds the state if it was discarded for the snapshot."""
-        self._pause(self._core.applied + 1, "no member supplied a snapshot, so this replica keeps its own state")
+        self._pause(self._core.applied + 1, "an operator cancelled the repair, so this replica keeps its own state")
         self.on_event(self._core.apply_paused, self.paused_at)
 
     def _report(self, index: int, position: Position) -> None:

@@ -49,9 +49,8 @@ class Dispute:
         if reason == before:
             return
         core.dispute, self.awaited, core.changed = reason, awaited, True
-        with suppress(
-            OSError
-        ):  # a full disk must not halt the node; after a restart, digests find the difference again
+        # A full disk must not halt the node. After a restart, digests find the difference again.
+        with suppress(OSError):
             self._store(reason and f"{awaited}\n{reason}")
         if not (reason and before):
             self.on_change(reason)

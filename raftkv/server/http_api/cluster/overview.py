@@ -109,10 +109,8 @@ def _assess(reports: Mapping[str, Report], term: int, leader: str | None, member
     replies = {name: report.replies for name, report in reports.items() if report.replies and report.error is None}
 
     def confirmed(name: str) -> bool | None:
-        membership = replies[name].membership
-        if (membership["term"], membership["leader_id"]) != (term, leader) or replies[name].status.get(
-            "digest_conflict"
-        ):
+        membership, status = replies[name].membership, replies[name].status
+        if (membership["term"], membership["leader_id"]) != (term, leader) or status.get("digest_conflict"):
             return False
         return True if name == leader or leader not in replies else None
 
