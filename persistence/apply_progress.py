@@ -47,6 +47,9 @@ class Promise(NamedTuple):
     An entry holds groups of commands; ``group`` and ``command`` are the indexes of the command that failed. The cluster
     can tell replicas to skip a failing command by logging an abort record. ``aborts`` is the number of such records
     that the failed attempt obeyed.
+
+    A ``term`` of 0 marks an entry with a slow script. The replica may try it again, but promises to sync this file before
+    it reveals the result. ``aborts`` is then 1 if an earlier process may have applied the entry, and otherwise 0.
     """
 
     entry: int
@@ -117,12 +120,6 @@ class ApplyProgress:
             return 0, None
         stepped, group, command = _STEP.unpack_from(self._buffer, _STEP_AT)
         return started, (group, command) if stepped == started else None
-
-    @property
-    def stepped(self) -> int:
-        """The log index in the last call of :meth:`step`, or 0."""
-        index: int = _INDEX.unpack_from(self._buffer, _STEP_AT)[0]
-        return index
 
     @property
     def promise(self) -> Promise:

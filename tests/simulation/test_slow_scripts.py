@@ -11,6 +11,7 @@ from chaos.sim.faults.apply_failures import kill_script
 from chaos.sim.simulation import simulate
 from persistence.apply_progress import ApplyProgress
 from raftkv.consensus.repair.apply_recovery import ApplyRecovery
+from raftkv.consensus.snapshots.manager import Snapshots
 from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import AbortedError, ScriptInterruptedError
 from tests.repetition import soak_after
@@ -110,6 +111,59 @@ def test_without_the_record_of_applied_entries_the_operator_decides():
         assert paused(member)()
         assert "an earlier process may have applied it" in member.replica.core.apply_paused
         assert force(group) is None
+
+
+def assert_the_operator_decides(group, member):
+    group.run(5)
+    assert not any(one.replica.apply_recovery.aborts.by_entry for one in group.members.values())
+    assert "an earlier process may have applied it" in member.replica.core.apply_paused
+
+
+@pytest.mark.parametrize("is_written_back", [True, False])
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_a_power_cut_does_not_get_an_acknowledged_script_aborted(is_written_back, restarts):
+    with cluster(nodes=1) as group:
+        group.write(3)
+        member = group.leader()
+        # The kernel may write the record to disk while it says that the entry has begun.
+        with mock.patch.object(apply_failures, "_run_for", lambda *_: is_written_back and member.progress._sync()):
+            finish(group, send(group, how="slow"))
+        group.bounce(member, power=True)
+        for _ in range(restarts):
+            group.until(interrupted(member))
+            group.bounce(member)
+        assert_the_operator_decides(group, member)
+
+
+def test_the_end_of_a_script_that_an_earlier_process_interrupted_survives_a_power_cut():
+    with cluster(nodes=1) as group, mock.patch.object(Snapshots, "request"):
+        group.write(3)
+        member = group.leader()
+        send(group, how="slow")
+        group.until(interrupted(member))
+        member.progress._sync()
+        with mock.patch.object(apply_failures, "_run_for"):
+            group.bounce(member)
+            group.until(lambda: was_applied(group, member))
+        group.bounce(member, power=True)
+        group.settle()
+        assert was_applied(group, member)
+
+
+def test_a_member_that_has_lost_the_entry_itself_leaves_the_decision_to_the_operator():
+    with cluster(everysec=True) as group:
+        group.write(3)
+        group.run(2)
+        fast = group.followers()[0]
+        fast.replica._handlers[ApplyStatus] = lambda *_: None
+        run_for = apply_failures._run_for
+        with mock.patch.object(apply_failures, "_run_for", lambda one, seconds: one is fast or run_for(one, seconds)):
+            send(group, how="slow")
+            group.until(lambda: was_applied(group, fast))
+        index = fast.replica.core.applied
+        group.bounce(fast, power=True)
+        assert fast.log.last_index < index
+        assert_the_operator_decides(group, fast)
 
 
 def test_a_script_whose_steps_are_cheap_is_interrupted_only_at_the_time_limit():

@@ -18,7 +18,8 @@ An abort must never undo an acknowledged write. Two rules ensure that:
   replica could apply the entry and acknowledge it while the leader acts on its earlier report.
 * A replica may fail while replaying an entry that it applied successfully before. Its report then says so, and the
   leader leaves the decision to an operator. Releases before cluster version 4 kept no record of what they applied. An
-  operator therefore also decides on an entry of such a version that was in the log when the process started.
+  operator therefore also decides on an entry of such a version that was in the log when the process started, and on
+  a slow script in such an entry of any version, unless an earlier process has marked it as unfinished.
 
 A replica also discards its state if the RAM cannot hold an incoming snapshot beside it, and rebuilds it if that transfer
 ends without a result.
@@ -99,7 +100,7 @@ class ApplyRecovery:
         self.lacks_memory: Callable[[], bool] = lambda: False
         self._makes_room = False
         """Whether the state was discarded for an incoming snapshot."""
-        self.scripts = SlowScripts(core, progress)
+        self.scripts = SlowScripts(core, progress, self._mark_slow)
         self._script_at: Position | None = None
         """The position of the interrupted script, if it is known."""
         self.aborts = Aborts()
@@ -123,8 +124,9 @@ class ApplyRecovery:
         """The indexes of entries that an earlier process started applying but never finished, so that no client can
         have seen their results.
         """
-        self._stepped_at_start = progress.stepped
-        """An entry that is applied stepwise gets no reply before its end is on record."""
+        self._last_index_in_doubt = core.log.last_index
+        """The last entry that an earlier process may have had in its log."""
+        self._regains_entries = core.log.may_lack_entries
         self._applied_before = False
         """Whether the entry that this replica reports as failed may have been applied earlier and acknowledged to a
         client.
@@ -162,9 +164,19 @@ class ApplyRecovery:
             progress.start(0)  # the node halts; a restart must not take that for a crash in this entry
             raise
         progress.finish(index)
-        if index == self.scripts.long_entry:
-            progress.sync()  # or a replay after a power loss could reach the time limit
+        if index == self._promised.entry:  # it has just been marked as slow
+            progress.sync()
         return result
+
+    def _mark_slow(self, index: int) -> None:
+        """Durably record whether an entry with a slow script may have been applied before.
+
+        The other records cannot tell: a power loss can hide the end of a run in which the script was faster.
+        """
+        if index != self._promised.entry:
+            is_in_doubt = self._regains_entries or index <= self._last_index_in_doubt
+            self._promised = Promise(index, 0, int(is_in_doubt), 0, 0)
+            self._progress.make_promise(self._promised)
 
     def _apply_stepwise(self, index: int, entry: bytes) -> object:
         aborted = self.aborts.positions(index)
@@ -232,7 +244,6 @@ class ApplyRecovery:
             self._suspect = index
 
     def _on_interruption(self, error: ApplyFailedError) -> None:
-        self._progress.step(error.index, *HOUSEKEEPING)  # tells the next process that the entry is unfinished
         self._core.count("scripts_interrupted")
         self._suspect, self._script_at = error.index, error.position
         self._pause(error.index, str(error.__cause__))
@@ -310,9 +321,8 @@ class ApplyRecovery:
         """
         if index <= self._progress.finished:
             return "this replica has applied it before"
-        if index == self.scripts.entry and self._stepped_at_start != index <= self._last_index_at_start:
-            # The record of what was applied may be lost or old, and a script may simply have been faster then.
-            return "" if index in self._first_tried else "an earlier process may have applied it"
+        if self._promised[:3] == (index, 0, 1):
+            return "an earlier process may have applied it"
         if index <= self._last_index_at_start and index not in self._first_tried:
             ((entry, _, _),) = self._core.log.entries(index, 1)
             return self._unrecorded_apply(entry[1])
@@ -340,6 +350,8 @@ class ApplyRecovery:
     def tick(self) -> None:
         """Take the next step in recovering from a log entry that could not be applied."""
         core = self._core
+        if self._regains_entries:
+            self._regains_entries, self._last_index_in_doubt = core.log.may_lack_entries, core.log.last_index
         if self._garbage is not None and not self._garbage.release(RELEASE_UNITS):
             self._garbage = None
         if 0 < (self.paused_at or self._conflict_at) <= core.applied:

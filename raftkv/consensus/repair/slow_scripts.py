@@ -36,13 +36,13 @@ LISTEN_S: Final = 1.0
 class SlowScripts:
     """The watchdogs of one replica's scripts (:data:`raftkv.scripting.program.Watchdog`). Times are CPU seconds."""
 
-    def __init__(self, core: Core, progress: ApplyProgress) -> None:
+    def __init__(self, core: Core, progress: ApplyProgress, on_slow: Callable[[int], None]) -> None:
+        """``on_slow`` is called with the index of an entry whose script has run for more than a moment."""
+        self._on_slow = on_slow
         self._core = core
         self._progress = progress
         self.cpu_s: Callable[[], float] = core.monotonic
         self.limit_s = math.inf
-        self.long_entry = 0
-        """The index of the last entry in which a script has run for more than a moment."""
         self.entry = 0
         """The index of the entry whose script was interrupted, until that script has ended or is aborted."""
         self.must_abort = False
@@ -63,7 +63,8 @@ class SlowScripts:
             self.forget()
 
         def check(steps: float) -> bool:
-            seconds, self.long_entry = self.cpu_s() - began, index
+            seconds = self.cpu_s() - began
+            self._on_slow(index)
             if seconds >= self.limit_s or seconds >= max(self._attempt_s, steps * STEP_S_MAX):
                 self._interrupt(index, seconds)
             return False

@@ -11,6 +11,7 @@ from redis.retry import Retry
 
 from chaos.cluster import wait_until
 from chaos.patches import Patch
+from persistence.apply_progress import FILE_NAME, ApplyProgress
 from tests.injected.limits import leave_scripts_to_the_watchdog
 
 ENDLESS = "redis.call('SET', 'written', 1) redis.log(redis.LOG_WARNING, 'looping') while true do end"
@@ -36,6 +37,12 @@ def client(cluster, place, **options):
 
 def wait_for_loop(cluster, place):
     wait_until(lambda: "looping" in cluster.members[place].log.read_text(), "the script to start")
+
+
+def wait_for_mark(cluster, place):
+    """Wait until a member has recorded that the script is unfinished. An earlier crash needs an operator."""
+    path = cluster.members[place].data / FILE_NAME
+    wait_until(lambda: ApplyProgress(bytearray(path.read_bytes())).promise.entry, "the script to be marked")
 
 
 def test_script_kill_on_a_follower_aborts_only_the_script_of_a_pipeline(watched):
@@ -76,6 +83,7 @@ def test_the_time_limit_aborts_a_transaction_although_the_leader_is_killed(watch
         reply = pool.submit(db.pipeline().incr("n").eval(ENDLESS, 0).execute)
         wait_for_loop(cluster, leader)
         wait_for_loop(cluster, follower)
+        wait_for_mark(cluster, leader)
         cluster.kill(leader)
         cluster.start(leader)
         assert isinstance(reply.exception(), redis.ResponseError)
