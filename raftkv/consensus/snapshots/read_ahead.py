@@ -27,6 +27,7 @@ class ReadAheadFile:
         """The blocks by their offset in the file."""
         self._reading = Lock()
         """Held from the request of a block until it has been read."""
+        self._is_closing = False
         self.is_behind = False
         """Whether the last call of :meth:`read` returned None."""
 
@@ -50,12 +51,13 @@ class ReadAheadFile:
             self._blocks[start] = b""
         finally:
             self._reading.release()
+            self._close_if_due()
 
     def close(self) -> None:
         """Close the file once no read is running, because its descriptor could be reused for another file."""
+        self._is_closing = True
+        self._background(self._close_if_due)
 
-        def close() -> None:
-            with self._reading:
-                self._file.close()
-
-        self._background(close)
+    def _close_if_due(self) -> None:
+        if self._is_closing and self._reading.acquire(blocking=False):  # otherwise the read does this when it ends
+            self._file.close()
