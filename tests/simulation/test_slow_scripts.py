@@ -10,7 +10,9 @@ from chaos.sim.faults import apply_failures
 from chaos.sim.faults.apply_failures import kill_script
 from chaos.sim.simulation import simulate
 from persistence.apply_progress import ApplyProgress
+from raftkv.consensus.repair import apply_recovery, slow_scripts
 from raftkv.consensus.repair.apply_recovery import ApplyRecovery
+from raftkv.consensus.repair.rebuild import rebuild
 from raftkv.consensus.snapshots.manager import Snapshots
 from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import AbortedError, ScriptInterruptedError
@@ -126,7 +128,9 @@ def test_a_power_cut_does_not_get_an_acknowledged_script_aborted(is_written_back
         group.write(3)
         member = group.leader()
         # The kernel may write the record to disk while it says that the entry has begun.
-        with mock.patch.object(apply_failures, "_run_for", lambda *_: is_written_back and member.progress._sync()):
+        with mock.patch.object(
+            apply_failures, "_run_for", side_effect=lambda *_: is_written_back and member.progress._sync()
+        ):
             finish(group, send(group, how="slow"))
         group.bounce(member, power=True)
         for _ in range(restarts):
@@ -174,6 +178,38 @@ def test_a_script_whose_steps_are_cheap_is_interrupted_only_at_the_time_limit():
         assert not check(499_000_000)
         with pytest.raises(ScriptInterruptedError):
             check(10**12)
+
+
+@pytest.mark.parametrize(("limit_s", "expected"), [(60, [5, 20, 35]), (30, [5, 25]), (8, [8])])
+def test_the_attempts_share_the_time_limit(monkeypatch, limit_s, expected):
+    monkeypatch.setattr(apply_failures, "TIME_LIMIT_S", limit_s)
+    with cluster(nodes=1) as group:
+        group.write(3)
+        causes = []
+        group.leader().replica.apply_recovery.on_failure = lambda error: causes.append(str(error.__cause__))
+        finish(group, send(group, how="slow"))
+        assert causes == [f"a script was interrupted after {seconds} seconds" for seconds in expected]
+
+
+def test_slow_scripts_in_a_row_do_not_make_the_rebuilds_longer():
+    with (
+        cluster(nodes=1) as group,
+        mock.patch.object(apply_recovery, "rebuild", wraps=rebuild) as rebuilds,
+        mock.patch.object(slow_scripts, "LISTEN_S", 1.0),
+    ):
+        group.write(3)
+        for request in [send(group, how="slow", attempts=2, key=b"key%d" % number) for number in range(4)]:
+            finish(group, request)
+        replayed = [index for call in rebuilds.call_args_list for index in call.args[3]]
+        assert rebuilds.call_count == 8
+        assert len(replayed) == len(set(replayed))
+
+
+def test_a_rebuild_yields_after_each_slow_entry():
+    log = mock.Mock(entries=lambda first, size, _bytes: [(b"", index, 1) for index in range(first, first + size)])
+    aborts = mock.Mock()
+    steps = rebuild(mock.Mock(), None, log, range(1, 4), aborts, lambda: aborts.replay.call_count)
+    assert [aborts.replay.call_count for _ in steps] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("seed", soak_after(1, range(1, 13)))

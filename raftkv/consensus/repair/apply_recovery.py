@@ -472,7 +472,9 @@ class ApplyRecovery:
             if self._rebuild is None:
                 self._rebuild_from = max(1, snapshots.index)
                 entries = range(snapshots.index + 1, core.applied + 1)
-                self._rebuild = rebuild(self._machine, snapshots.read_newest(), core.log, entries, self.aborts)
+                self._rebuild = rebuild(
+                    self._machine, snapshots.read_newest(), core.log, entries, self.aborts, core.monotonic
+                )
                 core.count("rebuilds")
             try:
                 for _ in self._rebuild:
@@ -482,6 +484,9 @@ class ApplyRecovery:
                 self._pause(self.paused_at, f"the state before it cannot be rebuilt ({error!r})")
                 self.on_event(core.apply_paused, self.paused_at)
                 return False
+            if self.has_interrupted_script:
+                snapshots.request()  # or the next rebuild would run the same earlier scripts again
+                self.scripts.listen()
         self._rebuild, self._rebuild_at = None, 0.0
         self._is_discarded = core.state_invalid = False
         return True

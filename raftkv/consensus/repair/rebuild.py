@@ -7,7 +7,7 @@ second time, and the replica keeps answering its peers meanwhile.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
 
 from raftkv.consensus.journal import WriteAheadLog
@@ -17,7 +17,8 @@ from raftkv.consensus.snapshots.receiver import Staged
 
 STEP_ENTRIES: Final = 256
 STEP_BYTES: Final = 512 * 1024
-"""One step replays at most this much of the log."""
+STEP_S: Final = 0.05
+"""One step replays at most this much of the log, and starts no entry after this time."""
 
 
 class Machine(Abortable, State, Protocol):
@@ -43,7 +44,12 @@ class Machine(Abortable, State, Protocol):
 
 
 def rebuild(
-    machine: Machine, snapshot: Iterable[bytes] | None, log: WriteAheadLog, entries: range, aborts: Aborts
+    machine: Machine,
+    snapshot: Iterable[bytes] | None,
+    log: WriteAheadLog,
+    entries: range,
+    aborts: Aborts,
+    monotonic: Callable[[], float],
 ) -> Iterator[None]:
     """Rebuild the state of ``machine`` by loading ``snapshot`` and replaying the index range ``entries`` of ``log``.
 
@@ -57,9 +63,12 @@ def rebuild(
             scratch.adopt(staged)
         first = entries.start
         while first < entries.stop:
+            deadline = monotonic() + STEP_S
             for payload, index, _ in log.entries(first, min(STEP_ENTRIES, entries.stop - first), STEP_BYTES):
                 aborts.replay(scratch, index, payload)
                 first = index + 1
+                if monotonic() >= deadline:
+                    break
             yield
     except BaseException:
         # The next attempt needs the room in the disk tier, of which the garbage collector knows nothing.

@@ -5,7 +5,8 @@ A script runs on the event loop, so a replica hears nothing until it interrupts 
 connections, and then it does one of two things:
 
 * It reports the failure if it has received SCRIPT KILL, the script has reached the time limit, or a peer has reported it.
-* Otherwise it applies the entry again, and allows the script more time.
+* Otherwise it applies the entry again, and allows the script more time. The attempts share the time limit, and the last
+  one gets at least half of it.
 
 No clock decides what a script does. It is aborted by a record in the log, once every voter has promised not to run it
 again. If any replica finishes it first, that result stands. So members may differ in speed and in their settings.
@@ -48,6 +49,8 @@ class SlowScripts:
         self.must_abort = False
         self.retry_at = 0.0
         self._attempt_s = FIRST_ATTEMPT_S
+        self._spent_s = 0.0
+        """The time of the earlier attempts at that entry."""
 
     def watch_local(self) -> Callable[[float], bool]:
         """Start timing a script that runs outside the log, which this node can stop by itself."""
@@ -65,16 +68,25 @@ class SlowScripts:
         def check(steps: float) -> bool:
             seconds = self.cpu_s() - began
             self._on_slow(index)
-            if seconds >= self.limit_s or seconds >= max(self._attempt_s, steps * STEP_S_MAX):
+            half_s = self.limit_s / 2
+            if seconds >= self.limit_s - min(self._spent_s, half_s):  # the limit may have been lowered meanwhile
+                self.must_abort = True
+                self._interrupt(index, seconds)
+            is_slow = seconds >= max(self._attempt_s, steps * STEP_S_MAX)
+            if is_slow and (self.must_abort or self._spent_s + seconds < half_s):
+                self._spent_s += seconds
                 self._interrupt(index, seconds)
             return False
 
         return check
 
     def _interrupt(self, index: int, seconds: float) -> None:
-        self.entry, self.retry_at = index, self._core.monotonic() + LISTEN_S
-        self.must_abort |= seconds >= self.limit_s
+        self.entry = index
         raise ScriptInterruptedError(f"a script was interrupted after {seconds:.0f} seconds")
+
+    def listen(self) -> None:
+        """Put off the next attempt. Call this once the state has been rebuilt."""
+        self.retry_at = self._core.monotonic() + LISTEN_S
 
     def allow_more_time(self) -> None:
         """Prepare the next attempt. If the script must be aborted, that attempt only finds its position in the entry."""
@@ -83,4 +95,4 @@ class SlowScripts:
 
     def forget(self) -> None:
         """Note that the interrupted script is over."""
-        self.entry, self.must_abort, self._attempt_s = 0, False, FIRST_ATTEMPT_S
+        self.entry, self.must_abort, self._attempt_s, self._spent_s = 0, False, FIRST_ATTEMPT_S, 0.0

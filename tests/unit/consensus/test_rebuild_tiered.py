@@ -29,7 +29,7 @@ def test_a_rebuild_yields_while_the_tier_is_behind_and_leaves_values_cold():
     spill(source.machine.keyspace)
     machine, engine = StateMachine(), StalledEngine()
     machine.tier = FixedTier(ColdStore(engine), 0, lambda: pytest.fail("the event loop waited"))
-    steps = rebuild(machine, source.machine.dump(), None, range(0), Aborts())
+    steps = rebuild(machine, source.machine.dump(), None, range(0), Aborts(), lambda: 0.0)
     for _ in range(20):
         next(steps)
     engine.is_stalled = False
@@ -60,7 +60,7 @@ def test_a_failed_rebuild_frees_its_cold_values(during):
     gc.disable()  # a keyspace is a reference cycle, and a full collection may be hours away
     try:
         with pytest.raises(OSError, match="full"):
-            list(rebuild(machine, snapshot(), Failing(), range(1, 2), Aborts()))
+            list(rebuild(machine, snapshot(), Failing(), range(1, 2), Aborts(), lambda: 0.0))
         assert store.count == 0
     finally:
         gc.enable()
