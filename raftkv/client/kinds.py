@@ -35,6 +35,8 @@ _KINDS: Final = dict.fromkeys(WRITES, RequestKind.WRITE) | dict.fromkeys(READS, 
 SPANNING: Final = FOR_ALL_SHARDS | {b"SCRIPT|LOAD"}
 """The commands that a node runs for all shards. Any node can, so none of them depends on a particular shard."""
 _CONTAINERS: Final = frozenset(name.partition(b"|")[0] for name in SPANNING if b"|" in name)
+KILLS: Final = frozenset({b"SCRIPT|KILL", b"FUNCTION|KILL"})
+"""They count as reads, because the log entry of a session would wait behind the script."""
 REVERT: Final = b"HISTORY.REVERT"
 """It needs all shards if it names a prefix instead of a key."""
 ORDINARY: Final = {
@@ -58,7 +60,7 @@ def kind_of(argv: Sequence[bytes]) -> RequestKind:
     """
     name = argv[0].upper()
     if name in _KINDS:
-        return _KINDS[name]
+        return RequestKind.READ if full_name(argv) in KILLS else _KINDS[name]
     if name in BOUND_TO_CONNECTION or (name == b"CLIENT" and argv[1:2] and argv[1].upper() in {b"REPLY", b"SETNAME"}):
         raise CommandError(
             f"{name.decode('ascii', 'replace')} belongs to one connection, and this client has a pool of them; use the "

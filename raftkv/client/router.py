@@ -19,6 +19,7 @@ from raftkv.client.command_table import WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
 from raftkv.client.errors import CrossSlotError, ResponseError
 from raftkv.client.key_slots import keys_of
+from raftkv.client.kinds import KILLS, full_name
 from raftkv.client.legacy.version9_spanning import MERGED, gather
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind
@@ -144,7 +145,7 @@ class Router:
 
     # ---------------------------------------------------------------- commands that span shards
     def _span(self, request: Request) -> Flow:
-        if self._is_eventual(request):
+        if self._is_eventual(request) and (request.atomic or full_name(request.commands[0]) not in KILLS):
             request.spans_shards = False
         elif request.atomic or request.commands[0][0].upper() in WRITE_ALL_SHARDS:
             yield from self._span_atomically(request)

@@ -60,6 +60,8 @@ class Merge(Enum):
 
     ALL_SUCCEEDED = auto()
     """All shards give the same reply."""
+    ONE_SUCCEEDED = auto()
+    """The reply is that of a shard which has a script to kill."""
     SUM = auto()
     MIN = auto()
     """The reply is the lowest number, or the lowest at each position of an array."""
@@ -139,12 +141,15 @@ _REQUEST_POLICIES: Final = {
 }
 _RESPONSE_POLICIES: Final[dict[object, bytes]] = {
     Merge.ALL_SUCCEEDED: b"all_succeeded",
+    Merge.ONE_SUCCEEDED: b"one_succeeded",
     Merge.SUM: b"agg_sum",
     Merge.MIN: b"agg_min",
 }
 
 ANY_SHARD: Final = Routing(Route.ANY_SHARD)
 THIS_SHARD: Final = Routing(Route.THIS_SHARD)
+BUSY_SHARD: Final = Routing(Route.ALL_SHARDS, Merge.ONE_SUCCEEDED)
+"""The routing of a kill. In a transaction, which never runs beside a script, any one shard answers it."""
 CATALOG: Final = Routing(Route.CATALOG)
 EVENTUAL: Final = Routing(Route.EVENTUAL)
 UNSHARDED: Final = Routing(Route.UNSHARDED)

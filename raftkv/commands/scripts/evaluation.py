@@ -10,7 +10,7 @@ from raftkv.commands import costs
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
+from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 from raftkv.commands.scripts.runtime import (
     SMALL_COUNTS,
@@ -236,7 +236,7 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     version=2,
     summary="Abort the slow script or function that blocks this node's log, even if it has written.",
-    routing=ANY_SHARD,
+    routing=BUSY_SHARD,
 )
 def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()

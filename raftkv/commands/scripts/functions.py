@@ -15,7 +15,7 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import new_budget
-from raftkv.commands.routing import ANY_SHARD, CATALOG
+from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD, CATALOG
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
 from raftkv.commands.scripts.runtime import COMPILER_FACTOR, get_runtime, keys_of_script, number_of_keys
@@ -231,7 +231,7 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
     flags="noscript allow_busy",
     version=2,
     summary="The same as SCRIPT KILL.",
-    routing=ANY_SHARD,
+    routing=BUSY_SHARD,
 )
 def function_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()

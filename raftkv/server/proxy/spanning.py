@@ -15,17 +15,18 @@ from itertools import chain, starmap
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv, Command, all_commands
-from raftkv.commands.routing import Merge, Route, Routing
+from raftkv.commands.routing import BUSY_SHARD, Merge, Route, Routing
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
-from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
+from raftkv.routing.retries import Attempts
 from raftkv.rules import rules_of, versioned
 from raftkv.server.connections import transact
 from raftkv.server.proxy.collected import Replies
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.exchange import lost
+from raftkv.server.proxy.exchange import RETRY_S, lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
 from raftkv.server.proxy.upstream import TOO_LARGE
 from raftkv.store.slots import SLOTS, key_slot
@@ -36,6 +37,7 @@ Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
 REPORT_WAIT_S: Final = 2.0
 """How long a report waits for a shard."""
 _TOO_OLD: Final = b"-CROSSSLOT "
+_UNAVAILABLE: Final = tuple(f"-{kind.code} ".encode() for kind in (BusyError, NoLeaderError))
 _OWNED: Final = [b"RAFT.SLOTS", b"OWNED"]
 
 
@@ -53,7 +55,9 @@ def _spanning_commands() -> dict[str, Command]:
 def spanning_handler(name: str, *, eventual: bool) -> Handler | None:
     """Return the handler of a command that needs every shard. The keys of an eventual database are all on one."""
     command = _spanning_commands().get(name)
-    return None if command is None or (eventual and command.scope == "data") else partial(_run, command)
+    if command is None or (eventual and command.scope == "data" and command.routing is not BUSY_SHARD):
+        return None
+    return partial(_run, command)
 
 
 def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaitable[Reply]:
@@ -75,6 +79,8 @@ def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaita
             run = _token
         case _, Merge.RANDOM:
             run = _random_key
+        case _, Merge.ONE_SUCCEEDED:
+            run = _kill
         case _, Merge.MIN:
             run = _wait
         case _ if command.scope == "server":
@@ -192,6 +198,32 @@ async def _find_scripts(_routing: Routing, router: Router, sender: Sender, argv:
         with suppress(RaftKVError):  # shards of earlier releases cannot be searched
             found |= await router.scripts.find(wanted, {})
     return [int(digest in found) for digest in digests]
+
+
+async def _kill(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Send a kill to every shard, and return the first reply other than NOTBUSY, if there is one.
+
+    A shard that runs a script is as silent as one that is down, so each is asked until a script would have timed out.
+    """
+    node, sender = router.node, sender.but(db=router.sharded_database(sender.context.db))
+    deadline = node.clock.monotonic() + node.settings.script_time_limit_s
+
+    async def ask(shard: int) -> bytes:
+        async for _ in Attempts((RETRY_S,), node.clock.monotonic, asyncio.sleep, deadline):
+            (reply,) = await router.ask(shard, sender, [argv], writes=False, patient=True)
+            if not reply.startswith(_UNAVAILABLE):
+                break
+        return reply
+
+    tasks = [router.spawn(ask(shard)) for shard in router.shards()]
+    try:
+        for answered in asyncio.as_completed(tasks):
+            if not (reply := await answered).startswith(b"-NOTBUSY "):
+                break
+        return Raw(reply)
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 # ------------------------------------------------------------------ server commands

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Command
+from raftkv.commands.routing import BUSY_SHARD
 from raftkv.commands.slots import writes_all_shards
 from raftkv.errors import SESSIONS_FULL, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
@@ -55,7 +56,7 @@ def check_queued(command: Command, *, eventual: bool) -> None:
     """Raise CommandError for a command that no transaction can hold."""
     name = command.full_name
     reads_all_shards = spanning_handler(name, eventual=eventual) is not None and not writes_all_shards(command)
-    if reads_all_shards or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
+    if (reads_all_shards and command.routing is not BUSY_SHARD) or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
         raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
 
 

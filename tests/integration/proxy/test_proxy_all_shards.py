@@ -39,6 +39,8 @@ READS = {
     "HOOK.ERRORS": "",
     "SCHEMA.SCAN": "none 0",
     "SCRIPT EXISTS": "0" * 40,
+    "SCRIPT KILL": "",
+    "FUNCTION KILL": "",
     "PUBSUB CHANNELS": "",
     "PUBSUB NUMSUB": "news",
     "PUBSUB NUMPAT": "",
@@ -97,7 +99,7 @@ def test_the_client_and_the_proxy_agree_on_every_read_of_all_shards(client, othe
             reply = error
             errors.add(name)
         assert comparable(reply) == comparable(in_resp3(other, words)), name
-    assert errors == {"SCHEMA.SCAN"}
+    assert errors == {"SCHEMA.SCAN", "SCRIPT KILL", "FUNCTION KILL"}
     assert client.dbsize() == 3 * COUNT
     assert client.ft("all").info()["num_docs"] == client.ft("all").search("*").total == COUNT
     assert len(client.execute_command("TS.QUERYINDEX", "kind=x")) == COUNT

@@ -10,7 +10,7 @@ from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
-from raftkv.commands.routing import ANY_SHARD
+from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
 from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, writes_all_shards, writes_prefix
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import key_modes
@@ -129,7 +129,9 @@ class Resolver:
     def _shards_without_keys(self, command: Command) -> list[int]:
         if writes_all_shards(command):
             return sorted(self._shards)
-        if command.routing is ANY_SHARD or (command.key_finder is not None and command.group != "history"):
+        if command.routing in {ANY_SHARD, BUSY_SHARD} or (
+            command.key_finder is not None and command.group != "history"
+        ):
             return []  # the latter is a script, or is malformed
         raise UnsupportedError(
             f"{command.full_name} cannot be part of a transaction in a sharded cluster, because it names no key; "
