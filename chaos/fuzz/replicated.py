@@ -28,14 +28,14 @@ from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
-from raftkv.machine.stepper import ABORTED, QUARANTINED, SCRIPT_ABORTED
+from raftkv.machine.stepper import ABORTED, HOOK_ABORTED, QUARANTINED, SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.store.pieces import LARGE_BYTES
 from raftkv.versions import V4, V8
 
 _ABORT_REPLIES: Final = re.compile(
     "|".join(
-        map(re.escape, (AbortedError(ABORTED).message, AbortedError(QUARANTINED).message, SCRIPT_ABORTED))
+        map(re.escape, (AbortedError(ABORTED).message, AbortedError(QUARANTINED).message, SCRIPT_ABORTED, HOOK_ABORTED))
     ).encode()
 )
 """The internal errors that are expected once a case has aborted a command."""

@@ -393,7 +393,7 @@ class StateMachine:
             quarantine.expect_records(self.index, len(aborted))
         elif on_step is None and not (quarantine.may_concern(entry) or quarantine.refuses(HOUSEKEEPING_COMMAND)):
             return None
-        return Stepper(quarantine, entry[1], self.stamp_ms, aborted, on_step, self._is_retry)
+        return Stepper(quarantine, self.keyspace, entry[1], self.stamp_ms, aborted, on_step, self._is_retry)
 
     def _is_retry(self, kind: int, commands: Sequence[Argv]) -> bool:
         args = commands[0]

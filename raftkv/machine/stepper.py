@@ -17,9 +17,11 @@ from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, AbortedError, InvariantErro
 from raftkv.machine.batch import ORDER, WAITING, Group, commands_in
 from raftkv.machine.quarantine import DURATION_MS, Quarantine
 from raftkv.rules import versioned
+from raftkv.store.keyspace import Keyspace
 
 HOUSEKEEPING_COMMAND: Final[Argv] = [b"(EXPIRY)"]
 """The pseudo-command that stands for an entry's expiry work, so that this work can be quarantined like a command."""
+_RUN_LUA: Final = SCRIPTS | {b"FUNCTION"}
 _REQUESTS: Final = frozenset({WAITING, ORDER})
 """The kinds of internal log record that a client can trigger repeatedly. The quarantine checks their last command."""
 
@@ -29,6 +31,10 @@ SCRIPT_ABORTED: Final = (
     "the script was aborted by SCRIPT KILL, the time limit or an internal error, and has written nothing. The server log "
     "has the cause"
 )
+HOOK_ABORTED: Final = (
+    "the command or one of its hooks was aborted by SCRIPT KILL, the time limit or an internal error, and has written "
+    "nothing. The server log has the cause"
+)
 QUARANTINED: Final = (
     f"the command was not executed, because one like it was aborted in the last {DURATION_MS // 60_000} minutes. "
     "See RAFT.QUARANTINE"
@@ -36,10 +42,26 @@ QUARANTINED: Final = (
 
 
 @versioned
-def _aborted_error(argv: Argv | None, _version: int) -> AbortedError:
-    if argv and unwrap_script(argv)[0].upper() in SCRIPTS:
-        return AbortedError(SCRIPT_ABORTED, is_internal=False)
-    return AbortedError(ABORTED)
+def _lua_abort_text(commands: Sequence[Argv], _version: int, *, has_hooks: bool) -> str:
+    """Return the reply to aborted commands that may have run Lua code, or else an empty string.
+
+    An abort record does not give its cause. Without Lua code, that can only be a fault.
+    """
+    if any(unwrap_script(argv)[0].upper() in _RUN_LUA for argv in commands):
+        return SCRIPT_ABORTED
+    return HOOK_ABORTED if has_hooks else ""
+
+
+def aborted_error(commands: Sequence[Argv], keyspace: Keyspace, version: int) -> AbortedError:
+    """Return the error for a command or a transaction that was aborted."""
+    text = _lua_abort_text(commands, version, has_hooks=keyspace.write_gate is not None)
+    return AbortedError(text or ABORTED, is_internal=not text)
+
+
+def quarantined_error(commands: Sequence[Argv], keyspace: Keyspace, version: int) -> AbortedError:
+    """Return the error for commands that the quarantine refuses."""
+    text = _lua_abort_text(commands, version, has_hooks=keyspace.write_gate is not None)
+    return AbortedError(f"{QUARANTINED}; nothing was done" if text else QUARANTINED, is_internal=not text)
 
 
 class Stepper:
@@ -50,6 +72,7 @@ class Stepper:
     def __init__(
         self,
         quarantine: Quarantine,
+        keyspace: Keyspace,
         version: int,
         now_ms: int,
         aborted: Sequence[Position],
@@ -62,6 +85,7 @@ class Stepper:
         lets a retry pass, because its client must get the first reply, not an error that says nothing was done.
         """
         self._quarantine = quarantine
+        self._keyspace = keyspace
         self._version = version
         self._now_ms = now_ms
         self._aborted = aborted
@@ -131,7 +155,7 @@ class Stepper:
             if position in self._aborted:
                 if argv is not None:
                     self._quarantine.strike(argv, self._now_ms)
-                return _aborted_error(argv, self._version)
-        if any(argv is not None and self._quarantine.refuses(argv) for _, argv in commands):
-            return AbortedError(QUARANTINED)
+                return aborted_error([argv] if argv else [], self._keyspace, self._version)
+        if refused := [argv for _, argv in commands if argv is not None and self._quarantine.refuses(argv)]:
+            return quarantined_error(refused, self._keyspace, self._version)
         return None

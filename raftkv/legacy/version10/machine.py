@@ -1,7 +1,6 @@
 """Transactions across shards, undelivered elements and aborted scripts."""
 
 from raftkv.commands import blocking
-from raftkv.errors import AbortedError
 from raftkv.legacy import replaces
 from raftkv.machine import stepper
 from raftkv.machine.shards import transactions
@@ -18,7 +17,7 @@ def _always(*_args: object) -> bool:
     return True
 
 
-@replaces(stepper._aborted_error)
-def _internal_error(*_args: object) -> AbortedError:
+@replaces(stepper._lua_abort_text)
+def _internal_error(*_args: object, **_options: object) -> str:
     """Only a failure could abort a script."""
-    return AbortedError(stepper.ABORTED)
+    return ""

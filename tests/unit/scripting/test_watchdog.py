@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from raftkv.access.scripts import as_unrestricted
 from raftkv.errors import ApplyFailedError, LimitError, Position, ScriptInterruptedError, is_definite
 from raftkv.machine.batch import header, plain
 from raftkv.protocol.encoder import encode_command
@@ -113,3 +114,25 @@ def test_the_error_of_an_aborted_script(version, text):
     ((error,),) = Replica(version).machine.apply(1, entry, [Position(0, 0)])
     assert error.message.startswith(text)
     assert is_definite(error, argv) == (version == LATEST)
+
+
+@pytest.mark.parametrize(
+    ("has_hook", "argv", "text"),
+    [
+        (True, [b"SET", b"k", b"1"], "the command or one of its hooks was aborted by SCRIPT KILL"),
+        (False, [b"FUNCTION", b"LOAD", b"code"], "the script was aborted"),
+        (False, [b"EVAL", b"return 1", b"0"], "the script was aborted"),
+        (False, [b"SET", b"k", b"1"], "internal error"),
+    ],
+)
+def test_an_abort_is_an_internal_error_only_without_lua_code(replica, has_hook, argv, text):
+    if has_hook:
+        replica.run("FUNCTION", "LOAD", "#!lua name=lib\nredis.register_function('f', function() end)")
+        replica.run(*as_unrestricted([b"HOOK.ADD", b"h", b"k*", b"AFTER", b"f"]))
+    machine = replica.machine
+    entry = header(machine.stamp_ms + 1, LATEST) + b"".join(plain(0, 2, [encode_command(argv)] * 2))
+    ((aborted, repeated),) = machine.apply(machine.index + 1, entry, [Position(0, 0)])
+    assert aborted.message.startswith(text)
+    assert "RAFT.QUARANTINE" in repeated.message
+    assert repeated.message.startswith("internal error") == (text == "internal error")
+    assert is_definite(repeated, argv)

@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv.errors import AbortedError, CommandError, RaftKVError
+from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import WATCH, Group
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, transaction_group
 from raftkv.machine.shards.transactions import NoRoomError, claim_of_part
-from raftkv.machine.stepper import QUARANTINED
+from raftkv.machine.stepper import quarantined_error
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Raw
@@ -74,8 +74,8 @@ class Participant:
         await self._check_version(machine.cluster_version)
         if submission.caller is not None:
             self.check_caller(submission.caller)
-        if machine.quarantine.strikes and any(map(machine.quarantine.refuses, order.part.commands)):
-            raise AbortedError(QUARANTINED)
+        if machine.quarantine.strikes and (refused := [*filter(machine.quarantine.refuses, order.part.commands)]):
+            raise quarantined_error(refused, machine.keyspace, machine.cluster_version)
         if machine.refusal is not None and (refusal := machine.runner.transaction_refusal(order.part.commands)):
             raise refusal  # the order itself would take space on the full disk
         if isinstance(order, orders.Prepare) and machine.transactions.lacks_room(order):
