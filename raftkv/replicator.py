@@ -325,7 +325,7 @@ class Replicator(Protocol):
 
     def kill_script(self) -> bool:
         """Have the cluster abort the slow script that this replica has interrupted, unless another replica finishes it
-        first. Return False if there is none.
+        first. Return False if there is none. Raises CommandError if the abort has to wait for a voter or an operator.
         """
         ...
 

@@ -187,6 +187,7 @@ class RaftNode:
         self.replica.state_repair.on_repaired.append(self._on_repaired)
         self.replica.placement.understands = lambda peer: self._has(PLACEMENT, peer)
         self.replica.election.restart.understands = lambda peer: self._has(RESTRICTED_VOTES, peer)
+        self.replica.apply_recovery.is_connected = self.links.connected
         self.replica.apply_recovery.understands = lambda peer: self.supports(peer, REPAIR)
         self.replica.verifier.running_hash.takes_part = lambda peer: self.supports(peer, RUNNING_HASH)
         self.replica.placement.on_transfer = self._on_preferred_transfer
@@ -686,7 +687,13 @@ class RaftNode:
         self._schedule_tick()
 
     def kill_script(self) -> bool:
-        return self.replica.apply_recovery.kill_script()
+        recovery = self.replica.apply_recovery
+        is_killed = recovery.kill_script()
+        if obstacle := recovery.obstacle():
+            raise CommandError(
+                f"the script is stopped, but still blocks the log, because {obstacle}", code="UNKILLABLE"
+            )
+        return is_killed
 
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:
         if self.replica.core.halted:

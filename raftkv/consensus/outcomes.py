@@ -78,6 +78,12 @@ class Cause(Enum):
         UnknownOutcomeError,
         "the entry was not committed within request_timeout_ms; it may still be applied",
     )
+    PAUSED = CauseInfo(
+        "write",
+        "apply was paused at this node when `request_timeout_ms` had passed",
+        UnknownOutcomeError,
+        "{}; the write may still be applied",
+    )
     CUT_OFF = CauseInfo(
         "write",
         "this node lost leadership and cannot reach a majority",

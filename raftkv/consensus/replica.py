@@ -596,14 +596,14 @@ class Replica:
     def _expire_pending(self) -> None:
         now = self.core.monotonic()
         while self._pending and self._pending[0].deadline <= now:
-            self._fail(self._pending.popleft(), Cause.LATE)
+            self._fail(self._pending.popleft(), Cause.PAUSED if self.core.apply_paused else Cause.LATE)
 
     def _fail_pending(self, cause: Cause) -> None:
         while self._pending:
             self._fail(self._pending.popleft(), cause)
 
     def _fail(self, one: _Pending, cause: Cause) -> None:
-        self._finished.append((one.done, None, cause.error(self.core.halted)))
+        self._finished.append((one.done, None, cause.error(self.core.halted or self.core.apply_paused)))
 
     # ------------------------------------------------------------ leadership
     @property

@@ -97,6 +97,7 @@ class ApplyRecovery:
         """Called with the name of a recovery step and the index of the entry."""
         self.understands: Callable[[str], bool] = lambda _peer: True
         """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
+        self.is_connected: Callable[[str], bool] = lambda _peer: True
         self.lacks_memory: Callable[[], bool] = lambda: False
         self._makes_room = False
         """Whether the state was discarded for an incoming snapshot."""
@@ -107,6 +108,7 @@ class ApplyRecovery:
         self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
         self.paused_at = 0
         """The index of the entry at which this object paused apply, or 0."""
+        self._reason = ""
         self._conflict_at = 0
         """The index of an abort record for a command that this replica has executed, until a repair has started."""
         self._failure: Promise | None = None
@@ -177,6 +179,10 @@ class ApplyRecovery:
             is_in_doubt = self._regains_entries or index <= self._last_index_in_doubt
             self._promised = Promise(index, 0, int(is_in_doubt), 0, 0)
             self._progress.make_promise(self._promised)
+
+    def _is_in_doubt(self, index: int) -> bool:
+        """Return whether :meth:`_mark_slow` has found that an earlier process may have applied an entry."""
+        return self._promised[:3] == (index, 0, 1)
 
     def _apply_stepwise(self, index: int, entry: bytes) -> object:
         aborted = self.aborts.positions(index)
@@ -263,8 +269,27 @@ class ApplyRecovery:
             self.on_event("SCRIPT KILL was received", self.paused_at)
         return self.has_interrupted_script
 
+    def obstacle(self) -> str:
+        """Return what keeps the cluster from aborting the interrupted script by itself, and the remedy, if anything."""
+        core, index = self._core, self.scripts.entry
+        if not self.has_interrupted_script or (self._failure is not None and not self._is_undecided()):
+            return ""
+        remedy = f"send RAFT.ABORT {index} to the leader if no client can have seen the script's effect"
+        if absent := [peer for peer in core.peers if not self.is_connected(peer)]:
+            return f"an abort waits for {', '.join(absent)}: start or reconnect every voter, or {remedy}"
+        unsure = [peer for peer, one in self._statuses.items() if one.failed_entry == index and one.applied_before]
+        if self._is_in_doubt(index):
+            unsure.append(core.node_id)
+        return f"{', '.join(unsure)} may have finished the script before a restart: {remedy}" if unsure else ""
+
     def _decide_on_script(self) -> None:
-        """Report the interrupted script as failed, if it must be aborted and its position is known."""
+        """Report the interrupted script as failed, if it must be aborted and its position is known. Keep the reason
+        for the pause up to date, because clients see it.
+        """
+        if not self._repair.active:
+            self._core.apply_paused = "; ".join(filter(None, (self._reason, self.obstacle())))
+        if self._failure is not None:
+            return
         index, scripts = self.paused_at, self.scripts
         aborted = self.aborts.positions(index)
         if self._script_at in aborted:  # the leader has not waited for this replica
@@ -321,7 +346,7 @@ class ApplyRecovery:
         """
         if index <= self._progress.finished:
             return "this replica has applied it before"
-        if self._promised[:3] == (index, 0, 1):
+        if self._is_in_doubt(index):
             return "an earlier process may have applied it"
         if index <= self._last_index_at_start and index not in self._first_tried:
             ((entry, _, _),) = self._core.log.entries(index, 1)
@@ -335,7 +360,7 @@ class ApplyRecovery:
 
     def _pause(self, index: int, reason: str) -> None:
         self.paused_at = index
-        self._core.apply_paused = f"apply is paused at entry {index}: {reason}"
+        self._core.apply_paused = self._reason = f"apply is paused at entry {index}: {reason}"
         self._core.changed = True
         self._send_at = 0.0
 
@@ -370,7 +395,7 @@ class ApplyRecovery:
         if self._makes_room and is_receiving and not core.is_leader:
             self._rebuild = None
             return
-        if self.has_interrupted_script and self._failure is None:
+        if self.has_interrupted_script:
             self._decide_on_script()
         is_committed = self.aborts.last_record(self.paused_at) <= core.committed
         if is_committed and not self._is_undecided():

@@ -279,8 +279,8 @@ class Dispatcher:
         """
         connection, command = self.connection, resolved.command
         tried_since, connection.tried_since = connection.tried_since, None
-        if command.full_name in KILLS and not self.replies and self.node.replicator.kill_script():
-            return self._execute(resolved, lambda *_: OK)  # as a read, it would wait for the script
+        if command.full_name in KILLS and not self.replies and (reply := self._kill_script()) is not None:
+            return self._execute(resolved, lambda *_: reply)  # as a read, it would wait for the script
         if is_cluster_wide(self.node, self.client, command):
             return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, _run_cluster_wide)
         kind = WRITE if command.write else READ
@@ -308,6 +308,13 @@ class Dispatcher:
         if is_alone and self.replies:
             connection.enter(WAITING)
         return size
+
+    def _kill_script(self) -> Reply:
+        """Return the reply to SCRIPT KILL, or None if this node has not interrupted a script."""
+        try:
+            return OK if self.node.replicator.kill_script() else None
+        except RaftKVError as error:
+            return error.with_traceback(None)
 
     def _start_blocking(
         self, resolved: ResolvedCommand, commands: list[Argv], at: int, timeout_ms: int, tried_since: float | None

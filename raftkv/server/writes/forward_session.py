@@ -241,7 +241,7 @@ class ForwardSession:
         self._account.record_requests([request for request in batch.requests if request.group is None], batch.started)
         self._on_finished()
 
-    def expire(self, now: float, refusal: RaftKVError | None, *, stranded: bool) -> None:
+    def expire(self, now: float, refusal: RaftKVError | None, *, stranded: bool, paused: str) -> None:
         """Fail the forwarded batches whose deadline has passed. Two arguments make batches fail earlier.
 
         ``refusal`` is an error that says why this node expects no leader. If it is given, batches that were definitely
@@ -249,6 +249,8 @@ class ForwardSession:
 
         ``stranded`` means that this node has halted and lost the leader. Batches that may have been applied then fail
         at once with an unknown outcome.
+
+        ``paused`` says why this node has paused apply, if it has.
         """
         for batch in list(self.pending.values()):
             is_late = batch.deadline <= now
@@ -257,7 +259,7 @@ class ForwardSession:
                     self._fail(batch, refusal or no_leader_in_time())
             elif is_late:
                 msg = "no leader confirmed the write within request_timeout_ms; it may have been applied"
-                self._fail(batch, UnknownOutcomeError(msg))
+                self._fail(batch, UnknownOutcomeError(f"{msg}; {paused}" if paused else msg))
             elif stranded:
                 msg = (
                     "this node halted and lost the leader before the outcome was known; the write may have been applied"

@@ -343,7 +343,7 @@ class Forwarder(Component):
         self._expire_sent(now)
         if self._session.pending:
             stranded = bool(raft.replica.core.halted) and not self._reachable_leader()
-            self._session.expire(now, raft.refusal(), stranded=stranded)
+            self._session.expire(now, raft.refusal(), stranded=stranded, paused=raft.replica.core.apply_paused)
         late = [request for request, until in self._held if until <= now]
         if late:
             self._held = deque(item for item in self._held if item[1] > now)

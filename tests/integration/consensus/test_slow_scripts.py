@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,16 +13,19 @@ from redis.retry import Retry
 from chaos.cluster import wait_until
 from chaos.patches import Patch
 from persistence.apply_progress import FILE_NAME, ApplyProgress
+from raftkv.client import RaftKV
 from tests.injected.limits import leave_scripts_to_the_watchdog
 
 ENDLESS = "redis.call('SET', 'written', 1) redis.log(redis.LOG_WARNING, 'looping') while true do end"
+COLLIDING = ENDLESS.replace("while true do", "local t = {} for key = 2^52, 2^53, 2^32 - 1 do t[key] = true")
+"""Its keys have one hash, so it takes minutes to use up the steps of a hook."""
 ABORTED = "the script was aborted by SCRIPT KILL"
 
 
 @pytest.fixture
 def watched(make_cluster):
     def make(nodes=3, first_attempt_s=5.0, **settings):
-        cluster = make_cluster(nodes, start=False, request_timeout_ms=80_000, **settings)
+        cluster = make_cluster(nodes, start=False, **{"request_timeout_ms": 80_000} | settings)
         patch = Patch.of(leave_scripts_to_the_watchdog, first_attempt_s=first_attempt_s)
         cluster.patches = dict.fromkeys(range(nodes), patch)
         cluster.start_all()
@@ -35,8 +39,8 @@ def client(cluster, place, **options):
     return redis.Redis(port=cluster.ports[place], socket_timeout=90, retry=Retry(NoBackoff(), 0), protocol=2, **options)
 
 
-def wait_for_loop(cluster, place):
-    wait_until(lambda: "looping" in cluster.members[place].log.read_text(), "the script to start")
+def wait_for_loop(cluster, place, line="looping"):
+    wait_until(lambda: line in cluster.members[place].log.read_text(), "the script to start")
 
 
 def wait_for_mark(cluster, place):
@@ -103,3 +107,34 @@ def test_the_time_limit_stops_a_read_only_script_and_one_in_an_eventual_database
         eventual.eval(ENDLESS, 0)
     assert eventual.get("written") is None
     assert "interrupted" not in cluster.members[0].log.read_text()
+
+
+def test_with_a_voter_down_the_errors_name_it_and_the_remedy(watched):
+    cluster = watched(first_attempt_s=0.0, request_timeout_ms=1500)
+    leader = cluster.leader()
+    follower, away = (leader + 1) % 3, (leader + 2) % 3
+    db, other = client(cluster, leader), client(cluster, follower)
+    other.set("n", 1)
+    cluster.kill(away)
+    advice = rf"waits for {cluster.members[away].node_id}\b.*RAFT.ABORT (\d+)"
+    with ThreadPoolExecutor() as pool:
+        reply = pool.submit(client(cluster, leader).eval, ENDLESS, 0)
+        wait_for_loop(cluster, follower)
+        for request in (other.script_kill, db.function_kill, reply.result, lambda: other.incr("n"), db.dbsize):
+            with pytest.raises(redis.ResponseError, match=advice) as caught:
+                request()
+    db.execute_command("RAFT.ABORT", re.search(advice, str(caught.value))[1])
+    assert db.get("written") is None
+
+
+def test_the_python_client_kills_a_hook(watched):
+    cluster = watched(1, first_attempt_s=0.0)
+    db = client(cluster, 0)
+    db.function_load(f"#!lua name=lib\nredis.register_function('endless', function() {COLLIDING} end)")
+    db.execute_command("HOOK.ADD", "slow", "key", "AFTER", "endless")
+    with RaftKV(cluster.addresses) as own, ThreadPoolExecutor() as pool:
+        reply = pool.submit(db.set, "key", 1)
+        wait_for_loop(cluster, 0)
+        assert own.script_kill()
+        assert str(reply.exception()).startswith("the command or one of its hooks was aborted")
+    assert db.mget("key", "written") == [None, None]
