@@ -8,6 +8,8 @@ import pytest
 
 from chaos.sim.faults import apply_failures
 from chaos.sim.faults.apply_failures import kill_script
+from chaos.sim.profiles import PROFILES
+from chaos.sim.shards.simulation import simulate_shards
 from chaos.sim.simulation import simulate
 from persistence.apply_progress import ApplyProgress
 from raftkv.consensus.repair import apply_recovery, slow_scripts
@@ -216,4 +218,11 @@ def test_a_rebuild_yields_after_each_slow_entry():
 def test_slow_scripts_and_kills_keep_the_guarantees_among_crashes(monkeypatch, seed):
     monkeypatch.setattr(apply_failures, "WEIGHTS", (1, 0, 0, 4))
     result = simulate(seed, "apply_failures")
+    assert not result.violation, "\n".join([result.violation, *result.tail[-60:]])
+
+
+@pytest.mark.parametrize("seed", soak_after(1, range(3, 9)))
+def test_slow_scripts_keep_the_guarantees_of_a_sharded_cluster(monkeypatch, seed):
+    monkeypatch.setattr(apply_failures, "WEIGHTS", (1, 0, 0, 4))
+    result = simulate_shards(seed, PROFILES["apply_failures"], 3, 2)
     assert not result.violation, "\n".join([result.violation, *result.tail[-60:]])

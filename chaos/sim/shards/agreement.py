@@ -32,7 +32,7 @@ class CatalogAgreement:
     def observe(self, member: Node) -> None:
         machine = member.machine
         number = machine.shards.number
-        if number is None:
+        if number is None or not machine.shards.is_valid:
             return
         revision = machine.catalog.revision
         if revision and self._seen.get(member.id) != revision:

@@ -100,6 +100,8 @@ class Publisher:
         return self._send(shard, order, RETRY_TIMEOUT_S if self._progress[shard].error else FIRST_TIMEOUT_S)
 
     def _current(self) -> Content:
+        if not self._replica.state.is_valid:  # the other shards would lose their functions, hooks and indexes
+            raise BusyError("shard 0 is rebuilding its state")
         if self._content is None or self._content.revision != self._catalog.revision:
             self._content = self._catalog.content()
         return self._content

@@ -82,9 +82,10 @@ class TransactionPlan:
         shards, which have that ``revision`` of the catalog.
         """
         machine = self._machine
+        is_behind = machine.catalog.revision < revision or not machine.shards.is_valid
         for argv in (call.unwrapped for call in self._calls if isinstance(call, Call) and call.is_script):
             name = argv[0].upper()
-            if name.startswith((b"EVALSHA", b"FCALL")) and machine.catalog.revision < revision:
+            if name.startswith((b"EVALSHA", b"FCALL")) and is_behind:
                 return True
             if name.startswith(b"EVALSHA") and argv[1].lower() not in machine.keyspace.library.scripts:
                 return True
