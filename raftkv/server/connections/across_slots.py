@@ -66,6 +66,7 @@ def transact(
             caller_of(node, user),
             node.settings.request_timeout_ms / 1000,
             outcome_timeout_s,
+            node.settings.script_time_limit_s,
         )
     )
 

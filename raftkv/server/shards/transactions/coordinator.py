@@ -26,6 +26,7 @@ from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import marked
 from raftkv.machine.shards.transactions import claim_of_part
+from raftkv.machine.stepper import QUARANTINED, aborted_error
 from raftkv.machine.transactions import DISCARDED, discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
@@ -58,7 +59,7 @@ BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
 """The slowest progress that the timeouts allow for, and what each word of a command counts besides its bytes."""
 SCRIPT_S: Final = 5.0
-"""What the timeouts allow for scripts, once an order with one has not been answered in time."""
+"""The least that the timeouts allow for scripts, once an order with one has not been answered in time."""
 TRANSFER_S_MAX: Final = 2.0
 """The most that they allow for large replies."""
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
@@ -104,11 +105,33 @@ class _Origin:
 
 
 @dataclass(slots=True)
+class _Timeouts:
+    """What all attempts at a transaction share."""
+
+    began: float
+    deadline: float
+    is_unanswered: bool = False
+    """Whether an order has timed out."""
+    script_s_max: float = 0.0
+
+    def on_unanswered(self, transaction: Transaction) -> None:
+        """Allow for a script that keeps its shard from answering. Doing so from the start would slow every failover."""
+        if not self.is_unanswered and any(map(_is_script, transaction.commands)):
+            self.deadline += 2 * SCRIPT_S + transaction.script_limit_s
+            self.script_s_max = SCRIPT_S + transaction.script_limit_s
+        self.is_unanswered = True
+
+    def script_s(self, now: float) -> float:
+        """Return what the next attempt allows for scripts, which may have taken all the time so far."""
+        return min(max(SCRIPT_S, min(2 * (now - self.began), self.deadline - now)), self.script_s_max)
+
+
+@dataclass(slots=True)
 class _Attempt:
     transaction: Transaction
     origin: _Origin
     id: TransactionId
-    deadline: float
+    timeouts: _Timeouts
     extra_s: float
     """What the timeouts allow for its size."""
     hints: dict[int, int]
@@ -116,8 +139,6 @@ class _Attempt:
     decider: int = 0
     locked: list[int] = field(default_factory=list)
     """The shards that may hold locks, for as long as the attempt may be aborted."""
-    is_unanswered: bool = False
-    """Whether an order has timed out."""
     keeps_outcomes: bool = False
     """Whether it may have committed for a client that can retry, whose reply is built from the shards' outcomes."""
     is_confirming: bool = False
@@ -131,6 +152,10 @@ class _Attempt:
     """How much of that each shard has taken."""
     keepers: tuple[int, ...] = ()
     """The shards that may keep large replies for it."""
+
+    @property
+    def deadline(self) -> float:
+        return self.timeouts.deadline
 
     @property
     def outcome_deadline(self) -> float:
@@ -170,6 +195,7 @@ class TransactionCoordinator:
     async def _run(self, transaction: Transaction, size: int, allowance: Allowance) -> bytes:
         clock, extra_s = self._replica.clock, size / BYTES_PER_S
         retries = Retries(PAUSES_S, clock.monotonic, clock.monotonic() + transaction.timeout_s + 2 * extra_s)
+        timeouts = _Timeouts(clock.monotonic(), retries.deadline)
         hints: dict[int, int] = {}
         is_lookup = transaction.once is not None and not transaction.commands
         refusal: RaftKVError | None = _ChangedError("") if is_lookup else None
@@ -185,7 +211,9 @@ class TransactionCoordinator:
                     if transaction.session is None and transaction.once is None:
                         return _reply_for(transaction, refusal)
             transfer_s = min(allowance.size / BYTES_PER_S, TRANSFER_S_MAX) if allowance.is_large else 0
-            attempt = self._begin(transaction, retries.deadline, extra_s + transfer_s, hints)
+            attempt = self._begin(
+                transaction, timeouts, extra_s + transfer_s + timeouts.script_s(clock.monotonic()), hints
+            )
             attempt.allowance, attempt.may_read, is_cramped = allowance.size, may_read, False
             try:
                 return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
@@ -194,21 +222,14 @@ class TransactionCoordinator:
             except _UnreadError:
                 may_read = False
             except _RetryError as error:
-                # A script keeps its shard from answering. Waiting that long at once would slow every failover.
-                if (
-                    attempt.is_unanswered
-                    and extra_s == size / BYTES_PER_S
-                    and any(map(_is_script, transaction.commands))
-                ):
-                    extra_s += SCRIPT_S
-                    retries.deadline += 2 * SCRIPT_S
+                retries.deadline = timeouts.deadline
                 if retries.left_s() <= 0:
                     raise BusyError(error.message) from None
             except RaftKVError as error:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
-                refusal = error
+                refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 if transaction.session is None and transaction.once is None:
                     return _reply_for(transaction, refusal)
             finally:
@@ -216,15 +237,22 @@ class TransactionCoordinator:
             self.counters.retries += 1
             await self._replica.sleep(retries.backoff_s())
 
+    def _original_error(self, transaction: Transaction, error: RaftKVError) -> RaftKVError:
+        """Return the error of an unanswered attempt, if the next one has met the quarantine that its abort began."""
+        if QUARANTINED not in error.message:
+            return error
+        machine = self._replica.machine
+        return aborted_error(transaction.commands, machine.keyspace, machine.cluster_version)
+
     # ------------------------------------------------------------ attempts
-    def _begin(self, transaction: Transaction, deadline: float, extra_s: float, hints: dict[int, int]) -> _Attempt:
+    def _begin(self, transaction: Transaction, timeouts: _Timeouts, extra_s: float, hints: dict[int, int]) -> _Attempt:
         origin = self._origin
         origin.last += 1
         origin.open[origin.last] = None
         self._learn_time(self._replica.machine.stamp_ms)
         started_ms = int(1000 * self._replica.clock.monotonic()) + self._offset_ms
         return _Attempt(
-            transaction, origin, TransactionId(origin.name, origin.last, started_ms), deadline, extra_s, hints
+            transaction, origin, TransactionId(origin.name, origin.last, started_ms), timeouts, extra_s, hints
         )
 
     def _learn_time(self, time_ms: int) -> None:
@@ -343,8 +371,7 @@ class TransactionCoordinator:
 
     async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
-        began = attempt.deadline - attempt.transaction.timeout_s - 2 * attempt.extra_s
-        waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - began)))
+        waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - attempt.timeouts.began)))
         left = attempt.allowance and max(attempt.allowance - sum(attempt.used.values()) + attempt.used.get(shard, 0), 1)
         submission = replace(submission, waited_ms=waited_ms, allowance=left)
         try:
@@ -352,7 +379,8 @@ class TransactionCoordinator:
         except RaftKVError as error:
             if is_unsupported(error):
                 raise too_old(shard) from None
-            attempt.is_unanswered |= not error.definite
+            if not error.definite:
+                attempt.timeouts.on_unanswered(attempt.transaction)
             if not error.definite or error.code != NoLeaderError.code:
                 raise
             self._abort(attempt, locked)

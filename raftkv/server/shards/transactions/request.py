@@ -46,3 +46,5 @@ class Transaction(NamedTuple):
     timeout_s: float = 5.0
     outcome_timeout_s: float = 0.0
     """How much longer to wait for the reply once the transaction may have committed."""
+    script_limit_s: float = 0.0
+    """For how long a script can keep its shard from answering."""

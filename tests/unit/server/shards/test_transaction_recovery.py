@@ -18,6 +18,7 @@ from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.locks import Claim
 from raftkv.server.catalog.control import CatalogControl
+from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.commands.shards import shards_status
 from raftkv.server.shards import MoveSlots, Task, Transaction
 from raftkv.server.shards.transactions import loss_check
@@ -38,10 +39,10 @@ def key_in(world, shard, prefix="k"):
     return next(name for name in names if world[0].nodes[0].view.owner(key_slot(name)) == shard)
 
 
-def start(world, via, *commands):
+def start(world, via, *commands, **options):
     """Start a transaction, and return the list that gets its reply or error."""
     control, results = world.node(via).control, []
-    steps = control.transactions.run(Transaction(0, [*map(list, commands)], is_multi=True))
+    steps = control.transactions.run(Transaction(0, [*map(list, commands)], is_multi=True, **options))
     # A dead node's task must not be freed, because closing its coroutine would abort the transaction.
     world.tasks.append(Task(control.replica.call_later, steps, lambda reply, error: results.append(error or reply)))
     return results
@@ -250,3 +251,51 @@ def test_a_script_may_keep_its_shard_busy_for_seconds(world, busy, ending, expec
     script = [b"EVAL", b"redis.call('INCR', KEYS[1]) " + ending, b"1", key_in(world, busy)]
     assert expected in run(world, 2, [b"INCR", key_in(world, 1 - busy)], script)
     assert world[0].keys() == world[1].keys() == (expected == b":7")
+
+
+def test_a_trial_that_ends_within_the_time_limit_is_repeated_only_once(world):
+    replica, trials = world.node(0).control.replica, []
+    submit = replica.submit
+
+    def submit_slowly(group, done):
+        if b"return 7" in bytes(group.data):
+            trials.append(world.now + 20)
+        world.later(max([world.now, *trials]) - world.now, lambda: submit(group, done))
+
+    object.__setattr__(replica, "submit", submit_slowly)
+    script = [b"EVAL", b"return 7", b"1", key_in(world, 0)]
+    results = start(world, 2, [b"INCR", key_in(world, 1)], script, script_limit_s=60)
+    world.wait(45)
+    assert (results, len(trials)) == ([b"*2\r\n:1\r\n:7\r\n"], 2)
+
+
+def discard_with_a_function(group):
+    """Return a function that ends the rebuild."""
+    library = b"#!lua name=l\nredis.register_function('f', function() return 1 end)"
+    group.apply(catalog_group(Run(0, [b"FUNCTION", b"LOAD", library])))
+    snapshot = list(group.machine.dump())
+    group.machine.discard()
+    return lambda: group.machine.load(snapshot)
+
+
+def test_a_coordinator_that_rebuilds_its_state_waits_for_its_functions(world):
+    keys, when_led = (key_in(world, 1), key_in(world, 2)), world[0].when_led
+    restore = discard_with_a_function(world[0])
+    world[0].when_led = lambda done, work: (restore(), when_led(done, work))
+    assert run(world, 0, [b"FCALL", b"f", b"2", *keys]) == b"*1\r\n:1\r\n"
+
+
+def test_the_catalog_of_a_discarded_state_is_not_published(world):
+    async def install(_shard, order, _timeout_s):
+        if order is not None:
+            world[1].apply(catalog_group(order))
+        return world[1].machine.catalog.revision
+
+    publisher = Publisher(world.node(0).control.replica, install)
+    restore = discard_with_a_function(world[0])
+    publisher.start(1, 0)
+    world.wait(0.01)
+    restore()
+    publisher.start(1, 0)
+    world.wait(0.01)
+    assert world[1].machine.keyspace.library.functions
