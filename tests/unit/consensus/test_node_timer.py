@@ -20,6 +20,7 @@ def connected(replica, *, peer_version=V10, round_trips=()):
         set_members=lambda _members: None,
         round_trips=SimpleNamespace(seconds=dict(round_trips)),
         info={peer: SimpleNamespace(version=peer_version) for peer in replica.core.peers},
+        connected=lambda _peer: True,
         both_ways=lambda _peer: True,
     )
     node._connect()

@@ -130,6 +130,11 @@ def late(trio, patch):
     trio.run("advance n1 5030")
 
 
+def paused(trio, patch):
+    trio.member().replica.core.apply_paused = "a test says so"
+    late(trio, patch)
+
+
 def cut_off(trio, _patch):
     trio.run("partition n1 | n2 n3")
     trio.write()
@@ -217,7 +222,7 @@ def test_one_entry_of_a_later_term_decides_all_proposals_of_a_deposed_leader(tri
 
 def test_no_outcome_is_definite_while_some_log_may_hold_the_entry():
     unknown = {cause.name for cause in Cause if not cause.value.kind.definite}
-    assert unknown == {"DISPLACED", "COVERED", "LATE", "CUT_OFF", "STOPPED_MEANWHILE"}
+    assert unknown == {"DISPLACED", "COVERED", "LATE", "PAUSED", "CUT_OFF", "STOPPED_MEANWHILE"}
     assert all(cause.value.kind.definite for cause in Cause if cause.value.request == "read")
 
 

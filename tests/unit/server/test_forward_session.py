@@ -56,7 +56,7 @@ class Node:
         self.cluster = cluster
         self.me = SimpleNamespace(node_id=name, boot_id=name * 20)
         self.links = self.replica = self
-        self.core = SimpleNamespace(term=1, halted="")
+        self.core = SimpleNamespace(term=1, halted="", apply_paused="")
         self.transfer = SimpleNamespace(target="")
         self.leader_id = "a"
         self.proposed = []
