@@ -168,7 +168,7 @@ class RetryBudget(Retries):
         self._without_tls = _NO_ADDRESSES
         self.last_error: RaftKVError | None = None
         self.earlier_error: RaftKVError | None = None
-        """The last error before the deadline cut an attempt short. That attempt's own timeout may say nothing."""
+        """What ``last_error`` may hide: a node's CLUSTERDOWN, or the error before the deadline cut an attempt short."""
 
     def renew(self) -> None:
         """Reset the failure counts after a success."""
@@ -420,7 +420,9 @@ class Policy:
             pending = keep_key_order(chunk, moved)
         if outcome.error is None:
             return pending or (_crowded_out(chunk, budget) if isinstance(chunk[-1].reply, ResponseError) else [])
-        if budget.left_s() < BACKOFF_S_MIN:  # a timer may fire a little early
+        if isinstance(budget.last_error, ResponseError) and budget.last_error.code == NoLeaderError.code:
+            budget.earlier_error = budget.last_error
+        elif budget.left_s() < BACKOFF_S_MIN:  # a timer may fire a little early
             budget.earlier_error = budget.earlier_error or budget.last_error
         budget.last_error = outcome.error
         if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(

@@ -37,6 +37,9 @@ class SyncWaiters:
         ``done`` gets an error if waiting for the entry fails (:meth:`ReadIndex.await_applied`), if too many requests
         are already waiting for an fsync, or if the log fails or the node halts.
         """
+        if not index:  # this needs no state, so it also works during a dispute
+            self._sync(done)
+            return
         self._reads.await_applied(index, lambda error: done(error) if error is not None else self._sync(done))
 
     def _sync(self, done: Synced) -> None:

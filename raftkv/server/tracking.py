@@ -142,8 +142,9 @@ class Tracking:
 
     # ------------------------------------------------------------ invalidation
     def attach(self, events: GroupEvents) -> None:
-        """Subscribe to leader changes in the Raft group whose keys are tracked."""
+        """Subscribe to leader changes and disputes in the Raft group whose keys are tracked."""
         events.leader_changed.subscribe(self._on_leader_change)
+        events.disputed.subscribe(self.replaced)
 
     def _on_leader_change(self, leader: str) -> None:
         if not leader:

@@ -65,6 +65,8 @@ class ArchiveSource(Protocol):
     def applied(self) -> int: ...
     @property
     def incarnation(self) -> str: ...
+    @property
+    def is_disputed(self) -> bool: ...
     def read_barrier(self, done: ReadReady) -> None: ...
     def open_snapshot(self) -> OpenSnapshot | None: ...
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None: ...
@@ -227,7 +229,9 @@ class Archiver(Component):
         """Jobs that fall due with time go before copying entries, or they would never run on a busy node."""
         is_stopping = self._stop_at is not None
         buffered_since = self.state.behind_since or 0.0
-        if view.needs_base_from:
+        if self._source.is_disputed:  # its entries are right, but its snapshots may not be
+            base_waits = False
+        elif view.needs_base_from:
             base_waits, buffered_since = self._step_first_base(view, now), self._wrote_at
         else:
             base_waits = not is_stopping and self._step_base(view, now)
@@ -338,6 +342,8 @@ class Archiver(Component):
         if self._view is not None and self._view.buffered_bytes:
             self._submit(self._flush)
             return
+        if self._source.is_disputed:
+            raise ArchiveError("a new run needs a base snapshot, and this replica's state is disputed")
         snapshot, log = self._source.open_snapshot(), self._source.log
         fits = log.first_index <= 1 if snapshot is None else log.term_at(snapshot.index) == snapshot.term
         if not fits:

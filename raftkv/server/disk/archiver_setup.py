@@ -60,6 +60,10 @@ class _ReplicaSource:
     def incarnation(self) -> str:
         return self._raft.replica.membership.incarnation
 
+    @property
+    def is_disputed(self) -> bool:
+        return bool(self._raft.replica.core.dispute)
+
     def read_barrier(self, done: ReadReady) -> None:
         self._raft.read_barrier(done)
 

@@ -8,6 +8,7 @@ deleted, because a snapshot that left the key out would silently lose data.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final, Literal, TypeAlias
 
 from raftkv.consensus.repair.verification import Outcome, describe
@@ -54,21 +55,22 @@ class Integrity(Component):
         machine.on_computed_writes = replica.verifier.running_hash.on_written
         replica.verifier.running_hash.on_diverged = self._on_results_differ
         machine.verifier.on_mismatch = self._on_window_mismatch
-        replica.verifier.dispute.on_change = self._on_dispute
-        if replica.core.dispute:
-            self._on_dispute(replica.core.dispute)
 
     def attach(self, events: GroupEvents) -> None:
         events.snapshot_written.subscribe(self.on_snapshot)
+        self._replica.verifier.dispute.on_change = partial(self._on_dispute, events)
+        if self.unresolved:
+            self._on_dispute(events, self.unresolved)
 
     # ------------------------------------------------------------ findings
     def _on_outcome(self, outcome: Outcome, index: int, digests: Mapping[str, int]) -> None:
         if outcome != "agreed":
             self._log.error(_EVENTS[outcome], index=index, digests=describe(digests))
 
-    def _on_dispute(self, reason: str) -> None:
+    def _on_dispute(self, events: GroupEvents, reason: str) -> None:
         if reason:
             self._log.error("this replica may be wrong, and refuses reads and writes", reason=reason)
+            events.disputed.emit()
         else:
             self._log.info("the difference is settled, and this replica serves again")
 

@@ -19,7 +19,7 @@ from raftkv.replicator import Replicator
 from raftkv.server.client_state import Client, ReplicaOptions, completed
 from raftkv.server.redis_replicas.child import ChildOutput
 from raftkv.server.redis_replicas.stream import CHUNK_BYTES, ReplicaStream
-from raftkv.server.runtime import Component
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger, contain, containment
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb.writer import Modules
@@ -68,6 +68,9 @@ class RedisReplicas(Component):
         return iter(self._streams)
 
     # ------------------------------------------------------------ changes
+    def attach(self, events: GroupEvents) -> None:
+        events.disputed.subscribe(self.replaced)
+
     def changed(self, database: int, key: bytes) -> None:
         """Mark a key that the state machine changed as dirty for every replica."""
         for stream in self._streams:
@@ -83,7 +86,7 @@ class RedisReplicas(Component):
             self.changed(database, key)
 
     def replaced(self) -> None:
-        """Disconnect all replicas after a snapshot replaced the data. They reconnect and do a full sync."""
+        """Disconnect all replicas when the data is replaced or disputed. They reconnect and do a full sync."""
         for stream in self._streams:
             stream.client.close()
 

@@ -47,6 +47,8 @@ class GroupEvents:
         """A snapshot from another member has been installed."""
         self.apply_failed: Event[[ApplyFailedError]] = Event()
         """An entry could not be applied. It will be applied again, or aborted."""
+        self.disputed: Event[[]] = Event()
+        """This replica has stopped serving, because its state differs from another's and may be wrong."""
         self.alarms_changed: Event[[]] = Event()
         """An alarm was raised or cleared."""
         self.eventual_opened: Event[[]] = Event()

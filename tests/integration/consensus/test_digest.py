@@ -7,12 +7,17 @@ no hook for this. INCRBYFLOAT is used because the fast path does not bypass its 
 from __future__ import annotations
 
 import re
+import time
+from contextlib import suppress
 
 import pytest
 
 from chaos.cluster import Cluster, wait_until
 from chaos.patches import Patch
+from raftkv.client import RaftKV
+from raftkv.errors import NoLeaderError
 from raftkv.protocol.typed import ErrorText
+from tests.forks import FORKS
 from tests.injected import bugs
 
 
@@ -155,6 +160,61 @@ def test_a_leader_that_may_be_wrong_refuses_the_writes_of_a_follower_that_serves
         return reply
 
     wait_until(lambda: "TRYAGAIN the leader refuses writes: the replicas differ" in write(), "the leader's refusal")
+
+
+def dispute(cluster: Cluster) -> None:
+    call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)
+    verify_until(cluster, lambda: all(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both see it")
+
+
+def test_a_dispute_invalidates_the_caches_of_clients(make_cluster):
+    cluster = start(make_cluster, 2, [0])
+    with cluster.connect(0) as connection:
+        connection.handshake(resp3=True)
+        connection.request("CLIENT", "TRACKING", "ON")
+        connection.request("GET", "cached")
+        dispute(cluster)
+        assert b"invalidate" in connection.receive()
+
+
+def test_a_dispute_disconnects_redis_replicas(make_cluster):
+    cluster = start(make_cluster, 2, [0])
+    with cluster.connect(0) as connection:
+        connection.send(b"PSYNC ? -1\r\n")
+        wait_until(lambda: "full sync to a Redis replica finished" in cluster.log(0), "the full sync")
+        dispute(cluster)
+        with suppress(ConnectionError):
+            while b"PING" not in connection.receive():
+                pass
+            pytest.fail("the stream goes on")
+
+
+def test_a_disputed_replica_compacts_its_log(make_cluster):
+    dispute(cluster := start(make_cluster, 2, [0]))
+    assert not isinstance(call(cluster, 0, "COMPACT"), ErrorText)
+    assert b"rdb_last_bgsave_status:ok" in call(cluster, 0, "INFO", "persistence")
+
+
+def test_a_disputed_snapshot_does_not_become_a_base_of_the_archive(make_cluster, tmp_path):
+    cluster, archive = make_cluster(2, start=False), tmp_path / "archive"
+    cluster.patches[0] = Patch.of(bugs.diverge_on_incrbyfloat)
+    cluster.extra_args[0] = ["--archive-dir", str(archive), "--archive-file-s", "1"]
+    cluster.heal()
+    dispute(cluster)
+    assert call(cluster, 0, "SAVE") == "OK"
+    time.sleep(2)  # the archiver must do nothing, so there is no condition to wait for
+    assert call(cluster, 0, "RAFT.REPAIR", "n2") == "OK"
+    cluster.wait_ready()
+    assert [cluster.stop(place) for place in (0, 1)] == [0, 0]
+    difference = FORKS.run("diff", str(archive), str(cluster.members[1].data))
+    assert difference.returncode == 0, difference
+
+
+def test_the_client_reports_a_dispute_whichever_node_it_tried_last(make_cluster):
+    dispute(cluster := start(make_cluster, 2, [0]))
+    for address in cluster.addresses * 3:
+        with RaftKV([address], deadline_s=1) as client, pytest.raises(NoLeaderError, match="replicas differ"):
+            client.get("poisoned")
 
 
 def test_two_diverged_voters_refuse_data_until_an_operator_chooses(make_cluster):

@@ -88,6 +88,10 @@ class Node:
         self.newest = writer.commit()
         done(self.applied, None)
 
+    @property
+    def is_disputed(self):
+        return False
+
     def open_snapshot(self):
         if self.newest is None:
             return None
