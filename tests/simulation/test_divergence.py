@@ -287,6 +287,10 @@ def test_equal_replicas_with_different_histories_are_never_reported_as_diverged(
     assert not result.guards["running_hashes_differed"]
 
 
+def test_a_disputed_leader_fails_the_writes_that_it_holds():
+    assert not run(1, "waiting").violation
+
+
 def test_the_simulation_notices_when_nothing_is_repaired(monkeypatch):
     monkeypatch.setattr(DigestVerifier, "open_round", lambda _self: None)
     assert "was not repaired" in run(1, "clocks").violation

@@ -75,6 +75,8 @@ class Forwarding:
     def refusal(self) -> RaftKVError | None:
         if self.replica.core.halted:
             return NodeStoppedError(self.replica.core.halted)
+        if self.replica.core.dispute:
+            return Cause.DISPUTED.error(self.replica.core.dispute)
         return Cause.WAIT_HOPELESS.error() if self.replica.isolation.is_isolated and not self.leader_id else None
 
     def send_application(self, peer: str, data: bytes, **_lane: bool) -> bool:
