@@ -12,7 +12,7 @@ from raftkv.config import Settings
 from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import Reply
 from raftkv.server.memory.budget import MemoryBudget
-from raftkv.server.runtime import Component
+from raftkv.server.runtime import Component, GroupEvents
 
 CURSORS_MAX: Final = 1024
 USER_CURSORS_MAX: Final = 128
@@ -55,6 +55,13 @@ class Cursors(Component):
         self.reply_bytes_max = settings.client_output_buffer_limit
         self._memory = memory
         self._cursors: dict[int, _Cursor] = {}
+
+    def attach(self, events: GroupEvents) -> None:
+        events.disputed.subscribe(self._discard_all)
+
+    def _discard_all(self) -> None:
+        for number in list(self._cursors):
+            self.discard_cursor(number)
 
     def apply_settings(self, settings: Settings) -> None:
         self.reply_bytes_max = settings.client_output_buffer_limit

@@ -189,6 +189,17 @@ def test_a_dispute_disconnects_redis_replicas(make_cluster):
             pytest.fail("the stream goes on")
 
 
+def test_a_dispute_deletes_search_cursors(make_cluster):
+    cluster = start(make_cluster, 2, [0])
+    call(cluster, 0, "FT.CREATE", "index", "SCHEMA", "n", "NUMERIC")
+    for number in range(3):
+        call(cluster, 0, "HSET", f"row{number}", "n", number)
+    _, cursor = call(cluster, 0, "FT.AGGREGATE", "index", "*", "LOAD", 1, "n", "WITHCURSOR", "COUNT", 1)
+    assert cursor
+    dispute(cluster)
+    assert "Cursor not found" in call(cluster, 0, "FT.CURSOR", "READ", "index", cursor)
+
+
 def test_a_disputed_replica_compacts_its_log(make_cluster):
     dispute(cluster := start(make_cluster, 2, [0]))
     assert not isinstance(call(cluster, 0, "COMPACT"), ErrorText)
