@@ -128,7 +128,8 @@ class Publisher(SequentialClient):
     def next(self) -> None:
         leader = self.world.leader()
         if leader is not None and self.rng.random() < 0.1:
-            done = partial(self._ran, leader.id, self.channels.audience(CHANNEL), self.world.scheduler.now)
+            audience = {one: _repairs(one.member) for one in self.channels.audience(CHANNEL) if one.server.is_alive}
+            done = partial(self._ran, leader.id, audience, self.world.scheduler.now)
             leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"EVAL", SCRIPT, b"0"]))), done)
         self.publish()
         self.pause(0.05)
@@ -146,10 +147,23 @@ class Publisher(SequentialClient):
             member.server.pubsub.publish(kind, NAME, message)
 
     def _ran(
-        self, leader: str, audience: list[Subscription], at: float, result: Any, error: RaftKVError | None
+        self, leader: str, audience: dict[Subscription, int], at: float, result: Any, error: RaftKVError | None
     ) -> None:
         if error is None and not self.world.storming:
-            self.world.scheduler.after(DELIVERY_S, self.channels.expect, result[0], leader, audience, at - CAUGHT_UP_S)
+            self.world.scheduler.after(DELIVERY_S, self._expect, result[0], leader, audience, at - CAUGHT_UP_S)
+
+    def _expect(self, message: bytes, leader: str, audience: dict[Subscription, int], since: float) -> None:
+        """Check a script's message, except on the nodes where a repair's snapshot may take the place of its entry."""
+        applying = [
+            one
+            for one, repairs in audience.items()
+            if one.server.is_alive and _repairs(one.member) == repairs and not one.member.replica.state_repair.active
+        ]
+        self.channels.expect(message, leader, applying, since)
+
+
+def _repairs(member: SimMember) -> int:
+    return member.replica.core.counters.get("state_repairs_completed", 0)
 
 
 class Listener(SequentialClient):
