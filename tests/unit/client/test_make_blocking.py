@@ -9,6 +9,7 @@ from raftkv.client.make_blocking import SOURCE, TARGET, render
 ASYNCIO_CLIENT = SOURCE.read_text(encoding="utf-8")
 
 
+@pytest.mark.native  # the emulator cannot start ruff, which is a program of its own
 def test_the_blocking_client_is_up_to_date():
     """Compare syntax trees, because the layout depends on the version of ruff."""
     written, rendered = ast.parse(TARGET.read_text(encoding="utf-8")), ast.parse(render(ASYNCIO_CLIENT))
