@@ -8,7 +8,7 @@ import re
 import ssl
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
@@ -148,12 +148,15 @@ def _private_file(text: str) -> Iterator[str]:
 
     :mod:`ssl` loads keys only from files, and the original file may have changed since it was read.
     """
-    if hasattr(os, "memfd_create"):
-        with os.fdopen(os.memfd_create("pem"), "wb") as file:
+    descriptor = None
+    with suppress(AttributeError, OSError):  # macOS, Windows or a sandbox
+        descriptor = os.memfd_create("pem")
+    if descriptor is not None:
+        with os.fdopen(descriptor, "wb") as file:
             file.write(text.encode())
             file.flush()
             yield f"/dev/fd/{file.fileno()}"
-    else:  # a client on macOS or Windows
+    else:
         with tempfile.TemporaryDirectory() as private:
             Path(private, "pem").write_bytes(text.encode())
             yield str(Path(private, "pem"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import ssl
 from unittest.mock import Mock
 
@@ -209,9 +210,14 @@ def test_dev_authority_is_reused_and_keeps_its_keys_private(tmp_path):
         issue_local_certificates(tmp_path, DOMAIN)
 
 
-def test_a_client_without_anonymous_files_loads_its_key_and_leaves_no_copy(authority, tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_function", [False, True])
+def test_a_client_without_anonymous_files_loads_its_key_and_leaves_no_copy(
+    authority, tmp_path, monkeypatch, has_function
+):
     (tmp_path / "temporary").mkdir()
-    monkeypatch.delattr("os.memfd_create")
+    monkeypatch.setattr("os.memfd_create", Mock(side_effect=OSError(errno.ENOSYS, "Function not implemented")))
+    if not has_function:
+        monkeypatch.delattr("os.memfd_create")
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "temporary"))
     context, (certificate, key) = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), authority.issue("n1", ["127.0.0.1"])
     trust(context, Pem.read("ca", authority.file))
