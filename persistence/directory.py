@@ -43,6 +43,8 @@ FORMAT_VERSION = 2
 IDENTITY_BYTES_MAX = 64 << 10
 _LOG_ID = re.compile("([0-9a-f]{16})?")
 IDENTITY, LOCK, LOG, SNAPSHOTS = "identity", "lock", "log", "snapshots"
+_NOT_DATA = (LOCK, ".DS_Store")
+"""macOS writes the latter into any folder that a user has looked at."""
 _IDENTITY_PART = IDENTITY + ".part"
 REFUSED = "refused"
 DISPUTED = "disputed"
@@ -383,7 +385,7 @@ class DataDirectory:
 
 def require_empty(path: str, files: Files) -> None:
     """Raise IdentityError unless the directory ``path`` is empty."""
-    names = [name for name in files.listdir(path) if name != LOCK]
+    names = [name for name in files.listdir(path) if name not in _NOT_DATA]
     if names:
         raise IdentityError(f"{path} holds {', '.join(names[:3])}; choose a new directory, or empty this one")
 
@@ -397,7 +399,7 @@ def _check_or_create(path: str, expected: Identity, files: Files) -> tuple[Ident
         if files.exists(part):  # left by a process that died while writing it
             files.unlink(part)
         return found, False
-    others = [name for name in names if name not in (LOCK, _IDENTITY_PART)]
+    others = [name for name in names if name not in (*_NOT_DATA, _IDENTITY_PART)]
     if others:
         raise IdentityError(
             f"{path} holds {', '.join(others[:3])} but no identity file, so the owner of the data is unknown; "

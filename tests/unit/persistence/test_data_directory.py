@@ -126,6 +126,12 @@ def test_data_without_an_identity_is_not_adopted(tmp_path):
         open_it(tmp_path / "d")
 
 
+def test_a_folder_that_macos_has_shown_counts_as_empty(tmp_path):
+    (tmp_path / ".DS_Store").touch()
+    open_it(tmp_path).close()
+    assert (tmp_path / "identity").exists()
+
+
 def test_os_errors_are_explained(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(DirectoryError, match="a file is in the way"):
