@@ -218,6 +218,22 @@ def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make
     assert len(conflicts(group)) == 2
 
 
+def test_a_leader_in_a_conflict_gives_no_copy_of_its_state(make):
+    group, absent = behind_the_log(make)
+    leader, good = group.leader(), next(follower for follower in group.followers() if follower.up)
+    group.write(250)
+    group.corrupt(leader)
+    leader.call(leader.replica.snapshots.request)
+    compare(group)
+    assert len(conflicts(group)) == 2
+    absent.start()
+    group.run(5.0)
+    assert group.get(absent) == b"value:1"
+    leader.call(leader.replica.state_repair.start, [good.id], 0, "an operator chose")
+    group.until(lambda: not conflicts(group))
+    group.check()
+
+
 def test_a_copy_counts_once_it_was_confirmed(make):
     group, absent = behind_the_log(make)
     group.write(250)

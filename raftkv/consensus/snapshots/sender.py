@@ -96,7 +96,7 @@ class SnapshotSender:
     def send(self) -> None:
         """Send the next chunks to each peer that needs a snapshot."""
         needed: tuple[str, ...] = ()
-        if self._core.is_leader and not self.is_withholding:
+        if self._core.is_leader and not (self.is_withholding or self._core.dispute):  # or the copy would serve
             needed = tuple(peer for peer, progress in self._replication.progress.items() if progress.needs_snapshot)
         for peer, sending in list(self._sending.items()):
             if not sending.repairs:
