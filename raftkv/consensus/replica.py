@@ -42,7 +42,7 @@ from raftkv.consensus.outcomes import Cause
 from raftkv.consensus.partial_frames import PartialFrames
 from raftkv.consensus.placement import Placement
 from raftkv.consensus.reads.read_index import ReadIndex
-from raftkv.consensus.repair.aborts import ABORT
+from raftkv.consensus.repair.aborts import ABORT, AbortRecord
 from raftkv.consensus.repair.apply_recovery import ApplyPausedError, ApplyRecovery
 from raftkv.consensus.repair.rebuild import Machine
 from raftkv.consensus.repair.state_repair import StateRepair
@@ -565,7 +565,7 @@ class Replica:
             elif payload[0] == CONFIGURATION:
                 result = self.membership.on_applied(index, payload)
             elif payload[0] == ABORT:
-                self.verifier.running_hash.restart(index)  # the record settles a difference, whoever acknowledged
+                self.verifier.running_hash.on_abort(AbortRecord.decode(payload).entry, index)
                 self.apply_recovery.apply_abort(index, payload)
         except ApplyPausedError:
             if self.apply_recovery.has_interrupted_script:  # proposals wait for a running script, however long it takes

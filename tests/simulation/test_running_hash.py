@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.sim.cluster.member import SimMember
+from chaos.sim.faults.apply_failures import buggy_command
 from chaos.sim.simulation import pinned
 from raftkv.commands.scripts import runtime
 from raftkv.consensus.repair import running_hash
@@ -12,6 +14,7 @@ from raftkv.consensus.transport.messages import HashReport, HashRequest
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.protocol.encoder import encode_command
 from tests.simulation.repair_cluster import Cluster
+from tests.simulation.test_apply_failures import send
 
 ENQUEUE = b"return redis.call('RPUSH', 'queue:' .. redis.call('ECHO', 'usual'), 'job')"
 ONLY_IF_USUAL = b"if redis.call('ECHO', 'usual') == 'usual' then redis.call('SET', 'flag', 1) end"
@@ -27,9 +30,8 @@ class Skewed(Cluster):
         self.write(3)
         self.settle()
 
-    def echo(self, context, argv):
-        machines = ((name, self.members[name].machine) for name in self.results if self.members[name].up)
-        return next((self.results[name] for name, machine in machines if machine.keyspace is context.keyspace), argv[1])
+    def echo(self, _context, argv):
+        return self.results.get(SimMember.running.id, argv[1])
 
     def call(self, *argv):
         outcome = []
@@ -100,6 +102,35 @@ def test_the_majority_does_not_undo_what_the_leader_acknowledged(make, nodes, wi
         leader.call(leader.replica.verifier.open_round)
     await_repairs(group, group.followers())
     assert group.lists(b"done") == [[b"job"]] * nodes
+
+
+def test_an_abort_does_not_hide_an_earlier_difference(make):
+    with buggy_command():
+        group = make()
+        leader = group.leader()
+        for member in group.members.values():
+            member.replica.verifier.running_hash.takes_part = lambda _peer: False
+        group.results[leader.id] = b"odd"
+        group.call(b"EVAL", ENQUEUE, b"0")
+        group.until(send(group, how="slow").outcome.__len__)
+        group.until(lambda: len(group.counts("aborts_applied")) == 3)
+        for member in group.members.values():
+            member.replica.verifier.running_hash.takes_part = lambda _peer: True
+        group.until(lambda: len(group.counts("state_repairs_completed")) == 2, 2.0)
+        assert group.lists(b"queue:odd") == [[b"job"]] * 3
+
+
+def test_the_entries_from_an_aborted_one_to_its_record_are_not_compared(make):
+    group = make()
+    leader, applied = group.leader(), group.leader().replica.core.applied
+    group.results[leader.id] = b"odd"
+    for member in group.followers():  # as if the leader had applied the entry, and had yet to learn of the abort
+        member.replica.verifier.running_hash.on_abort(applied + 1, applied + 2)
+    group.call(b"EVAL", ENQUEUE, b"0")
+    group.call(b"SET", b"record", b"1")
+    group.call(b"EVAL", b"return redis.call('SET', 'equal', 1)", b"0")
+    group.run(2.0)
+    assert (group.counts("running_hashes_differed"), len(group.counts("running_hashes_agreed"))) == ({}, 3)
 
 
 def test_three_different_results_end_in_the_leaders(make):

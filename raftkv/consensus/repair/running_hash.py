@@ -107,6 +107,8 @@ class RunningHash:
         self._ask_at = -math.inf
         self._led_terms: deque[int] = deque(maxlen=TERMS_KEPT)
         self._terms: deque[_Term] = deque(maxlen=TERMS_KEPT)
+        self._aborted: list[tuple[int, int]] = []
+        """The ranges that are not compared: the entry before each aborted one, and its abort record."""
         self.on_diverged: Callable[[str, int, int], None] = ignore
         """Called with a witness whose results differ from this replica's, and the first and last entry."""
 
@@ -131,14 +133,25 @@ class RunningHash:
         self._history = HashHistory(index)
         self._peers.clear()
 
+    def on_abort(self, entry: int, record: int) -> None:
+        """Leave out the entries from an aborted one to its record, which settles a difference whoever acknowledged it."""
+        self._aborted = [*(gap for gap in self._aborted if gap[1] > self._history.start), (entry - 1, record)]
+        for name, peer in self._peers.items():
+            if peer.differs_by >= entry:
+                self._peers[name] = _Peer(peer.compared)
+
     def _term_after(self, index: int) -> _Term:
         return next((term for term in reversed(self._terms) if term.before <= index), _Term(0, "", 0))
 
     def _report(self, after: int, last: int) -> HashReport:
         """Describe the first part of a range that is known here, lies within one term, and is witnessed wholly or not at all."""
         after = max(after, self._history.start)
+        for before, record in sorted(self._aborted):
+            if before <= after < record:
+                after = record
         witnessed = self._term_after(after).witnessed
-        ends = [end for end in (witnessed, *(term.before for term in self._terms)) if end > after]
+        borders = witnessed, *(term.before for term in self._terms), *(before for before, _ in self._aborted)
+        ends = [end for end in borders if end > after]
         last = max(after, min(last, self._core.applied, *ends))
         return HashReport(after, last, self._history.hash_of(after, last), witnessed > after)
 
@@ -170,7 +183,8 @@ class RunningHash:
         last = min(core.applied, max(self._wanted, self._history.last_written))
         for name, after in self._next_ranges(last).items():
             self._ask_at = core.monotonic() + INTERVAL_S
-            core.wire.send(name, HashRequest(after, self._report(after, last).last, wants_round=False))
+            own = self._report(after, last)
+            core.wire.send(name, HashRequest(own.after, own.last, wants_round=False))
 
     def on_request(self, name: str, request: HashRequest) -> None:
         if request.wants_round:
@@ -188,6 +202,8 @@ class RunningHash:
             self.confirm(name, report.last)
         elif report.last > core.applied:
             return  # the request came from an earlier process
+        elif any(report.after < record and before < report.last for before, record in self._aborted):
+            return  # the request came before the abort
         elif report.value == history.hash_of(report.after, report.last):
             core.count("running_hashes_agreed")
             self.confirm(name, report.last)
