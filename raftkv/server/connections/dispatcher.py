@@ -28,7 +28,7 @@ from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import ARGUMENT_BYTES
-from raftkv.protocol.replies import OK, QUEUED, Reply
+from raftkv.protocol.replies import QUEUED, Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.server.client_state import (
     LINEARIZABLE,
@@ -61,6 +61,7 @@ from raftkv.server.connections.pop_batches import row_at, submit_row
 from raftkv.server.connections.publishing import publish_following
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_queue import PendingPipeline
+from raftkv.server.connections.script_kill import kill_script
 from raftkv.server.connections.sessions import is_pipelined_session_request, session_open, session_run
 from raftkv.server.connections.state import CLOSED, RUNNING, WAITING
 from raftkv.server.connections.transactions import exec_, watch
@@ -279,8 +280,8 @@ class Dispatcher:
         """
         connection, command = self.connection, resolved.command
         tried_since, connection.tried_since = connection.tried_since, None
-        if command.full_name in KILLS and not self.replies and (reply := self._kill_script()) is not None:
-            return self._execute(resolved, lambda *_: reply)  # as a read, it would wait for the script
+        if command.full_name in KILLS and not self.replies:
+            return self._execute(resolved, lambda *_: kill_script(self.node))
         if is_cluster_wide(self.node, self.client, command):
             return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, _run_cluster_wide)
         kind = WRITE if command.write else READ
@@ -308,13 +309,6 @@ class Dispatcher:
         if is_alone and self.replies:
             connection.enter(WAITING)
         return size
-
-    def _kill_script(self) -> Reply:
-        """Return the reply to SCRIPT KILL, or None if this node has not interrupted a script."""
-        try:
-            return OK if self.node.replicator.kill_script() else None
-        except RaftKVError as error:
-            return error.with_traceback(None)
 
     def _start_blocking(
         self, resolved: ResolvedCommand, commands: list[Argv], at: int, timeout_ms: int, tried_since: float | None

@@ -77,6 +77,22 @@ def test_script_kill_on_a_follower_aborts_only_the_script_of_a_pipeline(watched)
     assert cluster.wait_converged() == digest
 
 
+def test_a_kill_waits_on_a_follower_that_has_not_begun_the_script(watched):
+    cluster = watched(first_attempt_s=1.0, election_timeout_ms=2000)
+    leader = cluster.leader()
+    late = (leader + 1) % 3
+    db, killer = client(cluster, leader), client(cluster, late)
+    killer.config_set("request-timeout-ms", 200)  # its read barriers time out during the script
+    with ThreadPoolExecutor() as pool:
+        cluster.pause(late)  # the leader cannot tell it of the commit, because it reads no acknowledgement
+        pool.submit(db.eval, ENDLESS, 0)
+        wait_for_loop(cluster, leader)
+        cluster.resume(late)
+        assert killer.script_kill()
+        wait_for_loop(cluster, leader, "was aborted")
+    assert db.get("written") is None
+
+
 def test_the_time_limit_aborts_a_transaction_although_the_leader_is_killed(watched):
     cluster = watched(script_time_limit_s=1)
     leader = cluster.leader()
