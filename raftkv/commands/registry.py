@@ -230,6 +230,8 @@ class Context(msgspec.Struct, eq=False):
     """Set while a part of a transaction across shards is tried, and while it commits."""
     watchdog: Watchdog | None = None
     """Times scripts. Without one, only their steps limit them."""
+    has_run_lua: bool = False
+    """Whether a script has run with this context."""
 
     @property
     def db(self) -> Database:
@@ -241,6 +243,21 @@ class Context(msgspec.Struct, eq=False):
         if self.unlocked_reads is not None:  # databases may be added before the commit
             self.unlocked_reads.read(b"SELECT", lambda: self.keyspace[index].eventual)
         return self.keyspace[index]
+
+    def time_together(self) -> Watchdog | None:
+        """Give the coming scripts one time limit, because they can only be aborted together.
+
+        Return the former :attr:`watchdog`, which the caller restores after them.
+        """
+        watchdog, check = self.watchdog, None
+        if watchdog is not None:
+
+            def start_once() -> Callable[[float], bool]:
+                nonlocal check
+                return (check := check or watchdog())
+
+            self.watchdog = start_once
+        return watchdog
 
     def require_memory(self, size: int) -> None:
         """Call this before a command allocates ``size`` bytes, and before it changes anything. Raises LimitError."""

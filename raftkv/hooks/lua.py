@@ -204,4 +204,5 @@ def _reading_context(ctx: Context, keyspace: Keyspace, database: int, caller: Ca
         keyspace, database, ctx.index, version=_version_for(ctx), caller=caller, work=ctx.work, growth=ctx.growth
     )
     inner.seed, inner.unlocked_reads, inner.watchdog = ctx.seed, ctx.unlocked_reads, ctx.watchdog
+    ctx.has_run_lua = True
     return inner

@@ -467,7 +467,7 @@ class StateMachine:
             checksum = sum([component.checksum for component in self.components.values()])
             self.verifier.after_entry(self.index, self.blocked.checksum + checksum)
         if self.origins.local_results:
-            self.origins.finish()
+            self.origins.finish(is_computed=context.has_run_lua or bool(keyspace.write_hash))
         return results
 
     def _run_groups(

@@ -143,7 +143,7 @@ class ScriptRuntime:
         self._ctx, self._read_only = ctx, reads
         self._time_us = 0
         self._refusals = None
-        ctx.in_script = True
+        ctx.in_script = ctx.has_run_lua = True
         reply: Reply = None
         if (outer := ctx.memory) is None and ctx.keyspace.job_limits is not None:
             ctx.memory = new_budget(ctx)

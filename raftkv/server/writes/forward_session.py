@@ -5,6 +5,9 @@ Resending is safe because the state machine applies each batch at most once and 
 to the leader breaks, and after a rejection. Replies come from the leader, or from this node's own apply of the batch,
 whichever is first. A client therefore gets its reply even if the leader fails after committing the batch.
 
+The results of scripts wait for the leader while it can still answer. If the two differ, repair keeps the leader's
+(:mod:`raftkv.consensus.repair.running_hash`), so those are what clients must get.
+
 A batch fails with an unknown outcome only at its deadline, or when this node has halted and lost the leader.
 """
 
@@ -27,6 +30,8 @@ from raftkv.server.writes.forward_protocol import BatchId, Rejection, Response, 
 
 PENDING_MAX: Final = 16_384
 """Maximum pending batches. Further writes wait in the forwarder's queue."""
+LEADER_WAIT_S: Final = 1.0
+"""How long this node's results of a script wait for the leader's, which may have been lost."""
 _RETRIED: Final = frozenset({NoLeaderError.code, NodeStoppedError.code})
 """Codes of rejections that another attempt or another leader may overcome."""
 
@@ -48,6 +53,11 @@ class _Batch:
     """The number of attempts that the leader rejected. If it equals ``attempts``, the batch has definitely not been
     applied.
     """
+    results: list[object] | None = None
+    """This node's results, while they wait for the leader's."""
+    release_at: float | None = None
+    needs_own_results: bool = False
+    """Whether the leader could not send some of the replies."""
 
     @property
     def owners(self) -> list[list[PendingRequest]]:
@@ -143,6 +153,7 @@ class ForwardSession:
         """
         if self._route != (leader, term):
             self._route = (leader, term)
+            self._release_all()
             self._unsent = deque(self.pending.values())
         if self._unsent:
             previous = dict(zip(self.pending, (0, *self.pending), strict=False))
@@ -173,6 +184,7 @@ class ForwardSession:
         of rejections and resends.
         """
         self._route = ("", 0)
+        self._release_all()
 
     # ------------------------------------------------------------ outcomes
     def on_response(self, response: Response) -> bool:
@@ -185,6 +197,8 @@ class ForwardSession:
         request = batch.requests[response.number - batch.sequence]
         if response.error is not None and not response.error[2] and len(request.sizes) > 1:
             # The replies were too large to send. One client must not cost the others theirs, so wait for the local apply.
+            batch.needs_own_results = True
+            self._release(batch)
             return True
         del self._open[response.number]
         batch.open -= 1
@@ -228,10 +242,22 @@ class ForwardSession:
     def stand_ins(self, sequence: int) -> list[list[PendingRequest]] | None:
         return self._stand_ins.pop(sequence, None)
 
-    def applied(self, sequence: int, results: list[object]) -> None:
+    def applied(self, sequence: int, results: list[object], *, is_computed: bool) -> None:
         self._stand_ins.pop(sequence, None)
         batch = self.pending[sequence]
-        self._call_soon(partial(self._complete_from_log, batch, self._close(batch), results))
+        batch.results = results
+        # A leader answers only the copy that it has applied first.
+        if not (is_computed and batch.attempts == 1 and self._route[0]) or batch.needs_own_results:
+            self._release(batch)
+
+    def _release(self, batch: _Batch) -> None:
+        """Complete a batch with this node's results, if it has any."""
+        if batch.results is not None:
+            self._call_soon(partial(self._complete_from_log, batch, self._close(batch), batch.results))
+
+    def _release_all(self) -> None:
+        for batch in list(self.pending.values()):
+            self._release(batch)
 
     def _complete_from_log(self, batch: _Batch, still_open: list[PendingRequest], results: list[object]) -> None:
         complete_entry(batch.owners, results, answered={*batch.requests}.difference(still_open))
@@ -254,7 +280,11 @@ class ForwardSession:
         """
         for batch in list(self.pending.values()):
             is_late = batch.deadline <= now
-            if batch.rejections == batch.attempts:
+            if batch.results is not None:
+                batch.release_at = batch.release_at or now + LEADER_WAIT_S
+                if batch.release_at <= now:
+                    self._release(batch)
+            elif batch.rejections == batch.attempts:
                 if is_late or refusal is not None:
                     self._fail(batch, refusal or no_leader_in_time())
             elif is_late:

@@ -15,6 +15,7 @@ from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.writes import Forwarder, Proposer, forward_receiver, forwarding
 from raftkv.server.writes.forward_protocol import GRACE_S
+from raftkv.server.writes.forward_session import LEADER_WAIT_S
 from raftkv.versions import V3, V4
 
 REQUEST_S = 5.0
@@ -241,6 +242,42 @@ def test_the_leader_responds_before_the_origin_has_applied_anything(cluster):
     assert request.reply == b":1\r\n"
     cluster.b.catch_up()
     assert cluster.b.counted == [request]
+
+
+def script_that_differs_on_the_origin(cluster):
+    cluster.b.machine.keyspace[0].set(b"key", b"own")
+    cluster.a.machine.keyspace[0].set(b"key", b"leader")
+    request = cluster.b.write([b"EVAL", b"return redis.call('GET', 'key')", b"0"])
+    cluster.b.send()
+    cluster.a.commit()
+    cluster.b.catch_up()
+    assert request.reply is None
+    return request
+
+
+def test_the_reply_to_a_script_is_the_leaders_even_if_the_origin_is_faster(cluster):
+    request = script_that_differs_on_the_origin(cluster)
+    cluster.advance(0.1)
+    cluster.a.send()
+    assert request.reply == b"$6\r\nleader\r\n"
+    cluster.advance(2 * REQUEST_S)
+    assert cluster.b.counted == [request]
+
+
+@pytest.mark.parametrize("fault", ["broken link", "new leader", "lost response"])
+def test_the_reply_to_a_script_is_the_origins_if_the_leader_gives_none(cluster, fault):
+    request = script_that_differs_on_the_origin(cluster)
+    if fault == "broken link":
+        cluster.kill("a")
+        cluster.run_loop()
+    elif fault == "new leader":
+        cluster.elect("c")
+    else:
+        cluster.advance(0.1)
+        cluster.advance(LEADER_WAIT_S)
+    assert request.reply == b"$3\r\nown\r\n"
+    cluster.a.send()
+    assert (cluster.b.counted, cluster.b.outbox) == ([request], [])
 
 
 @pytest.mark.parametrize("successor", ["b", "c"], ids=["the origin is elected", "another node is elected"])
