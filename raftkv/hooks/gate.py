@@ -123,7 +123,11 @@ class HookGate:
             return command.function(ctx, argv)
         if not self._running:
             self._budget = WorkBudget(COMMAND_HOOKS, ctx)
-        return self._write(ctx, command, argv)
+        watchdog = ctx.time_together()
+        try:
+            return self._write(ctx, command, argv)
+        finally:
+            ctx.watchdog = watchdog
 
     def _write(self, ctx: Context, command: Command, sent: Argv) -> Reply:
         argv = sent

@@ -129,7 +129,7 @@ def run_admitted(
         replies = runner.run_scalars(context, raw, commands)
     if len(replies) < len(commands):
         runner.growth.begin_transaction(context)
-        context.in_transaction = True
+        context.in_transaction, watchdog = True, context.time_together()
         try:
             if gate is None or not all_or_nothing:
                 refusal = _run_commands(runner, context, raw, commands, replies)
@@ -138,7 +138,7 @@ def run_admitted(
                     refusal = _run_commands(runner, context, raw, commands, replies)
                 refusal = refusal or runner.run_postponed(context, commands[-1], react)
         finally:
-            context.in_transaction = False
+            context.in_transaction, context.watchdog = False, watchdog
             runner.growth.end_transaction(context)
     elif host.keyspace.savepoint is not None and (limits := host.keyspace.job_limits) is not None:
         may_exceed = limits.request_bytes_max < _FAST_BYTES_MAX + ELEMENT_BYTES * len(replies)

@@ -47,13 +47,16 @@ from raftkv.scripting.opcodes import (
     when,
 )
 from raftkv.scripting.ranges import EXACT, RangeAnalysis, is_exact_divisor
+from raftkv.scripting.values import LONG_BYTES
 
 _ARITHMETIC: Final = frozenset({*range(ADD, UNM + 1), FORPREP})
 _SETS_METATABLES: Final = re.compile(rb"\0\0(?:setmetatable|_G|load(?:string)?)\0")
 _CATCHES: Final = re.compile(rb"\0\0(?:x?pcall|coroutine)\0")
 """The globals through which a script can set a metatable or catch an error, as constants in a dump."""
-_MARKER: Final = b"(unfolded)"
-"""A second operand that keeps the compiler from evaluating ``%`` or ``^``. It is removed from the bytecode."""
+_MARKER: Final = b"(unfolded 9f3c51e07ab2d846)"
+"""A second operand that keeps the compiler from evaluating ``%`` or ``^``. It is removed from the bytecode, so it must be a
+string that no script has.
+"""
 _TOKENS: Final = re.compile(
     rb"--\[(?P<comment>=*)\[.*?\](?P=comment)\]|--[^\r\n]*|\[(?P<text>=*)\[.*?\](?P=text)\]"
     rb"|\"(?:\\.|[^\"\\])*+\"|'(?:\\.|[^'\\])*+'"
@@ -94,6 +97,8 @@ class _GeneralFunction(_Function):
 
     rewritten = _Function.rewritten | _ARITHMETIC | {TFORLOOP}
     has_metamethods = True
+    relays_jumps = True
+    long_bytes = LONG_BYTES
 
     def _insert_guards(self, version: int) -> None:
         if _MARKER in self._texts:

@@ -19,13 +19,14 @@ identifier (lua/core.lua) and uses only free registers. The format is that of ``
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable
 from functools import partial
-from itertools import accumulate
 from typing import ClassVar, Final
 
 from raftkv.rules import versioned
+from raftkv.scripting.layout import Layout
 from raftkv.scripting.opcodes import (
     ADD,
     CALL,
@@ -114,6 +115,8 @@ def _without_tail_calls(version: int, dump: bytes, kind: type[_Function]) -> byt
         return None
     if len(ops) > _NO_DATA_WORDS or _reads_by_variable(version, dump[start:end]):
         return None
+    if len(dump) - 2 * (end - start) > kind.long_bytes:  # what is neither code nor line numbers may be one constant
+        return None
     changed = bytearray(dump)
     changed[start:end:4] = dump[start:end:4].translate(_PLAIN_CALLS)
     return bytes(changed)
@@ -160,6 +163,10 @@ class _Function:
 
     rewritten: ClassVar = frozenset({GETTABLE, SETTABLE, CONCAT, LT, LE})
     """The instructions whose guards depend on the types of their operands."""
+    relays_jumps: ClassVar = False
+    """Whether a jump that the guards make too long is divided. Otherwise the function is too complex."""
+    long_bytes: ClassVar[float] = math.inf
+    """A function with a longer constant tells the runtime that the script holds a long string."""
 
     def __init__(self, dump: bytes, start: int) -> None:
         at = start + 8 + _SIZE.unpack_from(dump, start)[0] + 12
@@ -194,6 +201,7 @@ class _Function:
         self._numbers: dict[int, float] = {}
         self._texts: dict[bytes, int] = {}
         """The index of each short string."""
+        self._longest_constant = 0
         self._nil: int | None = None
         """The operand that refers to the constant ``nil``."""
         for _ in range(count):
@@ -205,6 +213,8 @@ class _Function:
                 (size,) = _SIZE.unpack_from(dump, at + 1)
                 if size <= _SHORT_BYTES:
                     self._texts[dump[at + 9 : at + 8 + size]] = len(self._constant_types)
+                else:
+                    self._longest_constant = max(self._longest_constant, size - 1)
                 self._constant_types.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
                 at += 9 + size
             else:
@@ -382,6 +392,9 @@ class _Function:
                 guards[start] = guard
             elif op == SETGLOBAL:
                 code[pc] = abx(op, code[pc] >> 6 & 255, self._constant(b"(readonly)"))
+        if self._longest_constant > self.long_bytes:
+            free = self._registers
+            guards[0] = [self._global(free, b"(long)"), abc(CALL, free, 1, 1), *guards.get(0, [])]
         if not any(guards.values()):
             return
         self._registers += _GUARD_REGISTERS
@@ -390,12 +403,16 @@ class _Function:
         sizes = [1] * len(code)
         for pc, guard in guards.items():
             sizes[pc] += len(guard)
-        moved = [0, *accumulate(sizes)]  # a jump to a guarded instruction lands on its guard
+        jumps = {pc: jump_target(pc, code[pc]) for pc, op in enumerate(ops) if op in JUMPS}
+        places = (pc for pc, guard in guards.items() if guard and ops[pc] in self.rewritten)
+        layout = Layout(sizes, jumps, places if self.relays_jumps else ())
+        moved = layout.starts  # a jump to a guarded instruction lands on its guard
         self._code, lines, self._lines = [], self._lines, []
         done = 0
-        for pc in [pc for pc, op in enumerate(ops) if op in JUMPS]:
-            offset = moved[jump_target(pc, code[pc])] - moved[pc + 1]
-            code[pc] = abx(ops[pc], code[pc] >> 6 & 255, NO_JUMP + offset)
+        for pc, target in jumps.items():
+            code[pc] = abx(ops[pc], code[pc] >> 6 & 255, NO_JUMP + layout.next_hop(pc, target) - moved[pc + 1])
+        for pc in layout.relays:
+            guards[pc] = layout.relay_code(pc) + guards[pc]
         for pc, guard in [*sorted(guards.items()), (len(code), [])]:
             self._code += code[done:pc] + guard
             self._lines += lines[done:pc] + lines[pc : pc + 1] * len(guard)

@@ -45,6 +45,7 @@ from raftkv.scripting.values import (
     CHARGE,
     ENDED,
     ERROR,
+    LONG_BYTES,
     OK,
     ROW,
     Hold,
@@ -55,6 +56,7 @@ from raftkv.scripting.values import (
     measure,
     to_integer,
     to_lua,
+    watched,
 )
 from raftkv.versions import redis_version
 
@@ -89,7 +91,7 @@ _FILES: Final = (
 )
 _EXTENSIONS: Final = {
     "version6": ("core", "json", "msgpack", "redis", "run"),
-    "version11": ("core", "base", "standard", "msgpack", "redis", "run"),
+    "version11": ("core", "sampling", "base", "patterns", "standard", "msgpack", "redis", "run"),
 }
 """The files that each folder extends."""
 _SMALL_SPARE_BYTES: Final = 128 * 1024 * 1024
@@ -107,8 +109,10 @@ BYTES_PER_STEP: Final = 8
 _FREE_ARGS: Final = 3
 _FREE_BYTES: Final = 128
 """Arguments and replies up to these sizes are covered by the fixed cost of a command (lua/redis.lua)."""
-LONG_BYTES: Final = 1024
 _ITEM_BYTES: Final = 16
+
+Host = dict[bytes, Callable[..., Any]]
+"""The functions that the library may call."""
 
 _RESTART: Final = (ENDED, b"restart")
 _OK_VALUE: Final = (b"OK", OK)
@@ -127,6 +131,10 @@ class ScriptStoppedError(LimitError):
         return LimitError(
             f"the script was stopped {self._limit}, and has written nothing. Do less in one call. script: {self._digest}"
         )
+
+
+class _OverdueError(Exception):
+    """A script outside the log has reached the time limit."""
 
 
 class Charge(int):
@@ -163,6 +171,11 @@ def _set_redis_version(core: Any, version: int) -> None:
     core[b"redis"][b"REDIS_VERSION_NUM"] = int.from_bytes(map(int, reported.split(".")))
 
 
+@versioned
+def _obeys_watchdog(_version: int) -> bool:
+    return True
+
+
 @cache
 def _and_table() -> list[int]:
     return [left & right for left in range(256) for right in range(256)]
@@ -191,10 +204,12 @@ def _sha1(text: bytes) -> bytes:
 class State:
     """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
-    def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, limits: Limits, *, private: bool) -> None:
+    def __init__(
+        self, host: Host, check_time: Callable[[], None], version: int, limits: Limits, *, private: bool
+    ) -> None:
         lua = new_lua()
         self._prepare(lua)
-        self.table = lua.table_from
+        self.table = watched(lua.table_from, check_time)
         services = lua.table_from({**host, b"instrument": partial(instrument, version), b"sha1": _sha1})
         services[b"and_table"] = lua.table_from(_and_table())
         first, *others = _library(version)
@@ -278,6 +293,8 @@ class Engine:
         self.watchdog: Watchdog | None = None
         """Times the next run. Interpreters before cluster version 11 ignore it."""
         self._is_overdue: Callable[[float], bool] | None = None
+        self._steps_reported = 0.0
+        """The steps that the watchdog was last told of, plus those of the replies since."""
         self._is_small = False
         self._heap_bytes = 0
         self._over_budget: LimitError | None = None
@@ -331,9 +348,11 @@ class Engine:
             return self._reply(program, result)
         except CommandError:
             raise
-        except BaseException:
+        except BaseException as error:
             self._shared = None  # the exception may have left it in an inconsistent state
             self._buffered.clear()
+            if isinstance(error, _OverdueError):
+                return ScriptStoppedError("at the time limit", program.digest.decode())
             raise
         finally:
             if self._recorded:
@@ -353,8 +372,7 @@ class Engine:
     def _shared_kib(self) -> int:
         return min(LIMITS.shared_kib, _SMALL_SHARED_KIB) if self._is_small else LIMITS.shared_kib
 
-    def _host(self) -> dict[bytes, Callable[..., Any]]:
-        """Return the functions that the library may call."""
+    def _host(self) -> Host:
         return {
             b"call": self._command,
             b"take": self._buffer,
@@ -363,6 +381,7 @@ class Engine:
             b"log": lambda level, text: self._call_guarded(self._write_log, level, text),
             b"seed": lambda: 0 if self._examining else self._command(SEED),
             b"poll": self._poll,
+            b"check_time": partial(self._call_guarded, self._check_time),
             b"set_resp": self._set_resp,
             b"refused": lambda text: self.on_refusal(RefusedError(text.decode())),
             b"hold_heap": self._hold_heap,
@@ -373,12 +392,21 @@ class Engine:
         }
 
     def _new_state(self, *, private: bool) -> State:
-        return State(self._host(), self._version, self._limits, private=private)
+        return State(self._host(), self._check_time, self._version, self._limits, private=private)
 
     def _shared_state(self) -> State:
         if self._shared is None:
             self._shared = self._new_state(private=False)
         return self._shared
+
+    def _check_time(self) -> None:
+        """Raise if the script must end. Timing starts at the first call, so a short script reads no clock."""
+        if self._is_overdue is None:
+            if self.watchdog is None or not _obeys_watchdog(self._version):
+                return
+            self._is_overdue, self._steps_reported = self.watchdog(), 0
+        if self._is_overdue(self._steps_reported):
+            raise _OverdueError
 
     def _raise_fault(self) -> None:
         fault, self._fault = self._fault, None
@@ -422,8 +450,6 @@ class Engine:
             return self._convert(error_reply, text)
         if result[1] == b"host":
             raise MemoryError("Lua could not allocate memory")
-        if result[1] == b"time":
-            return ScriptStoppedError("at the time limit", program.digest.decode())
         refusal, self._over_budget = self._over_budget, None
         if refusal is not None:
             return refusal
@@ -506,6 +532,7 @@ class Engine:
             return b"restart", ENDED
         if memory > LIMITS.private_kib * 1024 or (memory > self._shared_kib * 1024 and not self._fits(memory)):
             return b"memory", ENDED
+        self._steps_reported += self._pending_steps
         values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)
         if self._pending_steps < self._pending_steps_max and size <= LONG_BYTES:
             return values
@@ -539,16 +566,9 @@ class Engine:
             return b"host", ENDED
 
     def _poll(self, steps: float, _unused: None) -> bytes | None:
-        """Return why the script must end, if it must. Timing starts at the first call, so a short script reads no clock."""
-        try:
-            if self._is_overdue is not None:
-                return b"time" if self._is_overdue(steps) else None
-            if self.watchdog is not None:
-                self._is_overdue = self.watchdog()
-        except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
-            self._fault = error
-            return b"host"
-        return None
+        """Return why the script must end, if it must."""
+        self._steps_reported = steps
+        return b"host" if self._call_guarded(self._check_time) else None
 
     def _check_acl(self, values: list[Any]) -> tuple[Any, ...]:
         args = command_args(values)

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
-from raftkv.scripting.engine import BYTES_PER_STEP, LONG_BYTES, Charge, Engine, Limits, State
+from raftkv.scripting.engine import BYTES_PER_STEP, Charge, Engine, Host, Limits, State
 from raftkv.scripting.native import Accelerator, install, replace_builtins
 from raftkv.scripting.program import AclCheck, Call, FastCosts, Log, OpenDatabase, Program
-from raftkv.scripting.values import CHARGE, ENDED, LIST, command_args, to_integer, to_lua
+from raftkv.scripting.values import CHARGE, ENDED, LIST, LONG_BYTES, command_args, to_integer, to_lua
 
 _COMMAND_STEPS: Final = 370
 """With its arguments and reply, no command costs more than in version 5, where a short one costs 650 steps in all."""
@@ -49,8 +49,10 @@ def _read_reply(stream: BytesIO) -> Reply:
 class _SharedState(State):
     """A shared state, with the C extension if that is available."""
 
-    def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, limits: Limits, costs: FastCosts) -> None:
-        super().__init__(host, version, limits, private=False)
+    def __init__(
+        self, host: Host, check_time: Callable[[], None], version: int, limits: Limits, costs: FastCosts
+    ) -> None:
+        super().__init__(host, check_time, version, limits, private=False)
         self._chunks = self.lua.table()
         self.positions: dict[Program, int] = {}
         """Where the accelerator finds each compiled program in ``_chunks``."""
@@ -100,9 +102,9 @@ class EngineV6(Engine):
         host[b"call_taken"] = lambda: call(*self._pop_buffered())
         host[b"drop_taken"] = self._drop_buffered
         if private:
-            return State(host, self._version, self._limits, private=True)
+            return State(host, self._check_time, self._version, self._limits, private=True)
         host[b"last_reply"] = partial(self._priced, self._last_reply)
-        state = _SharedState(host, self._version, self._limits, self._costs)
+        state = _SharedState(host, self._check_time, self._version, self._limits, self._costs)
         self._accelerator = state.accelerator
         if state.accelerator is not None:
             start = partial(state.accelerator.run, state.positions, self._add, self._open_database, self._handle)

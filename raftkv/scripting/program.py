@@ -24,7 +24,7 @@ FastCosts = dict[bytes, tuple[int, int, int, int, bool]]
 The cost is in steps per call, per argument, per item of the reply, and per entry by which a stream's length changes.
 """
 Watchdog = Callable[[], Callable[[float], bool]]
-"""Starts timing a script, and returns a check that is then called about once a second, with the steps so far. The check
+"""Starts timing a script, and returns a check that is then called at least about once a second, with the steps so far. The check
 returns True to stop a script that runs outside the log. In a log entry it may only raise, which fails the apply.
 """
 Declaration = tuple[bytes, list[bytes], bytes | None]

@@ -8,8 +8,8 @@ row (lua/run.lua).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any, Final, cast
 
 from raftkv.errors import CommandError
@@ -29,10 +29,16 @@ from raftkv.protocol.sizes import LONG_TEXT, LongError, LongStatus
 
 OK, ERROR, ROW, ENDED, CHARGE, LIST = range(1, 7)
 """Type tags of values. The Lua files and native/calls.h use the same numbers."""
+LONG_BYTES: Final = 1024
+"""Longer strings are charged by their length, as in lua/core.lua."""
 _ROW_MAX: Final = 100
 _PLAIN: Final = frozenset({bytes, int})
+_AGGREGATES: Final = (list, tuple, dict)
+_PAIRED: Final = (dict, Pairs)
 _TABLE_ITEMS: Final = 10
 """How many items :func:`measure` counts for each Lua table that a reply needs, in addition to the table's contents."""
+PIECE_ITEMS: Final = 256
+"""How many items enter Lua between two checks of the time, as in native/accelerator.c."""
 
 Table = Callable[[Any], Any]
 """Converts a list or a dict to a Lua table."""
@@ -66,6 +72,36 @@ def measure(reply: Reply) -> tuple[int, int]:
     return items, size
 
 
+def watched(table: Table, check_time: Callable[[], None]) -> Table:
+    """Return a form of ``table`` that calls ``check_time`` regularly, and builds the same tables.
+
+    No step hook runs meanwhile, and strings whose hashes collide take quadratic time. That happens by accident, because
+    Lua hashes only some bytes of a long string.
+    """
+    unchecked = 0
+
+    def pieces(items: Collection[Any]) -> Iterator[Iterator[Any]]:
+        rest = iter(items)
+        for _ in range(0, len(items), PIECE_ITEMS):
+            check_time()
+            yield islice(rest, PIECE_ITEMS)
+
+    def convert(items: Any) -> Any:
+        nonlocal unchecked
+        unchecked += len(items)
+        if unchecked < PIECE_ITEMS:
+            return table(items)
+        unchecked = 0
+        if not isinstance(items, dict):
+            return table(chain.from_iterable(pieces(items)))
+        made = table(())
+        for key, value in chain.from_iterable(pieces(items.items())):
+            made[key] = value
+        return made
+
+    return convert
+
+
 def _text_bytes(text: str | bytes) -> int:
     """An error holds its text twice, and one wide character widens a whole string."""
     return len(text) * (2 if text.isascii() else 8)
@@ -92,7 +128,7 @@ def _bytes(text: str) -> bytes:
 def _value(reply: Reply, resp: int, table: Table) -> Any:
     if type(reply) in _PLAIN:
         return reply
-    if isinstance(reply, list | tuple | dict):
+    if isinstance(reply, _AGGREGATES):
         return _aggregate(reply, resp, table)
     if reply is None or isinstance(reply, NilArray):
         return False if resp == 2 else None
@@ -113,7 +149,7 @@ def _value(reply: Reply, resp: int, table: Table) -> Any:
 
 def _aggregate(reply: Any, resp: int, table: Table) -> Any:
     if resp == 2:
-        if isinstance(reply, dict | Pairs):
+        if isinstance(reply, _PAIRED):
             reply = list(chain.from_iterable(reply.items() if isinstance(reply, dict) else reply))
     elif isinstance(reply, dict | NamedPairs):
         pairs = reply.items() if isinstance(reply, dict) else reply

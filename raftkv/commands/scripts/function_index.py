@@ -14,7 +14,7 @@ from raftkv.errors import CommandError, LimitError
 from raftkv.rules import versioned
 from raftkv.scripting import Program, parse_library_shebang
 from raftkv.store.library import Library
-from raftkv.versions import V3
+from raftkv.versions import V3, V10
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,18 +87,23 @@ def _reject_duplicates(taken: Iterable[Function]) -> None:
 def _load_stored(library: Library, code: bytes, version: int) -> list[Function]:
     """Return the functions that the stored function library with source ``code`` registers.
 
-    If the source fails to load in the current interpreter, it is loaded in the interpreter of cluster version 3, so
-    that libraries accepted before version 4 keep working. If that fails too, the result is empty.
+    If the source fails to load in the current interpreter, it is loaded in the newest one that may have accepted it, so
+    that it keeps working as it did. If that fails too, the result is empty.
     """
     runtime = get_runtime(library, version)
     if runtime.functions is not None and code in runtime.functions.by_code:
         known: list[Function] = runtime.functions.by_code[code]
         return known
-    with suppress(CommandError):
-        return _run_library(runtime, code)
-    with suppress(CommandError):
-        return _run_library(get_runtime(library, V3), code)
+    for candidate in (version, *_earlier_interpreters(version)):
+        with suppress(CommandError):
+            return _run_library(get_runtime(library, candidate), code)
     return []
+
+
+@versioned
+def _earlier_interpreters(_version: int) -> tuple[int, ...]:
+    """Return the cluster versions whose successors refuse some of their libraries, newest first."""
+    return V10, V3
 
 
 def _run_library(runtime: ScriptRuntime, code: bytes) -> list[Function]:

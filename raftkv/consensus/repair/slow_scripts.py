@@ -26,6 +26,8 @@ from raftkv.errors import ScriptInterruptedError
 
 FIRST_ATTEMPT_S: Final = 5.0
 """As in Redis, SCRIPT KILL is heard only once a script has run this long."""
+MOMENT_S: Final = 0.5
+"""A script that takes longer is durably marked as unfinished, which costs two syncs."""
 GROWTH: Final = 4
 """Each attempt may take this many times as long as the one before."""
 STEP_S_MAX: Final = 100e-9
@@ -67,6 +69,8 @@ class SlowScripts:
 
         def check(steps: float) -> bool:
             seconds = self.cpu_s() - began
+            if seconds < MOMENT_S:
+                return False
             self._on_slow(index)
             half_s = self.limit_s / 2
             if seconds >= self.limit_s - min(self._spent_s, half_s):  # the limit may have been lowered meanwhile

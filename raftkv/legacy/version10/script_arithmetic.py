@@ -1,12 +1,16 @@
-"""Scripts used the arithmetic of the processor and its C library. Numerals and some removals were not charged."""
+"""Scripts used the arithmetic of the processor and its C library. Numerals and some removals were not charged,
+and no watchdog timed a script.
+"""
 
 from __future__ import annotations
 
 from raftkv.commands import geo
 from raftkv.commands.registry import Context
+from raftkv.commands.scripts import function_index
 from raftkv.geo.geohash import FAST, Sphere
 from raftkv.legacy import replaces
-from raftkv.scripting import arithmetic, bytecode
+from raftkv.scripting import arithmetic, bytecode, engine
+from raftkv.versions import V3
 
 
 @replaces(arithmetic.instrument)
@@ -22,3 +26,13 @@ def _removal_if_nil(_version: int, *_operands: object) -> list[int]:
 @replaces(geo._sphere)
 def _sphere(_ctx: Context) -> Sphere:
     return FAST
+
+
+@replaces(function_index._earlier_interpreters)
+def _earlier_interpreters(_version: int) -> tuple[int, ...]:
+    return (V3,)
+
+
+@replaces(engine._obeys_watchdog)
+def _obeys_watchdog(_version: int) -> bool:
+    return False

@@ -9,6 +9,7 @@
 
 enum {
     STACK_ARGS_MAX = 200, /* as in engine.py */
+    PIECE_ITEMS = 256,    /* as in values.py */
     /* Lua allows 200 nested C calls, and the Lua form of a codec needs a few. It alone decides near that limit. */
     FRAMES_MAX = 100,
 };
@@ -227,10 +228,19 @@ typedef struct {
     Py_ssize_t key_count, count;
 } Start;
 
-/* The tables have the sizes that State.start gives them. */
-static size_t push_strings(lua_State *L, const Start *start, Py_ssize_t first, Py_ssize_t end)
+/* Call host.check_time, which keeps the exception for Engine.run. */
+static int must_stop(lua_State *L)
 {
-    size_t bytes = 0;
+    int stops;
+    lua.pushvalue(L, LUA_UPVALUE(3));
+    stops = !lua.pcall(L, 0, 1, 0) && lua.toboolean(L, -1);
+    lua_pop(L, 1);
+    return stops;
+}
+
+/* Push a table of the size that State.start gives it, and add to `bytes`. Return false if the script must not start. */
+static int push_strings(lua_State *L, const Start *start, Py_ssize_t first, Py_ssize_t end, size_t *bytes)
+{
     if (start->count <= STACK_ARGS_MAX)
         lua.createtable(L, (int)(end - first), 0);
     else
@@ -239,24 +249,27 @@ static size_t push_strings(lua_State *L, const Start *start, Py_ssize_t first, P
         size_t size = (size_t)PyBytes_GET_SIZE(start->args[i]);
         lua.pushlstring(L, PyBytes_AS_STRING(start->args[i]), size);
         lua.rawseti(L, -2, (int)(i - first + 1));
-        bytes += size;
+        *bytes += size;
+        if ((i + 1) % PIECE_ITEMS == 0 && must_stop(L))
+            return 0;
     }
-    return bytes;
+    return 1;
 }
 
-/* Takes a Start, and returns core.run_tables and its arguments. Upvalues: that function and the compiled chunks. */
+/* Takes a Start, and returns core.run_tables and its arguments, or nothing.
+ * Upvalues: that function, the compiled chunks and host.check_time. */
 static int prepare_start(lua_State *L)
 {
     const Start *start = lua.touserdata(L, 1);
-    size_t bytes;
+    size_t bytes = 0;
     lua.pushvalue(L, LUA_UPVALUE(1));
     lua.rawgeti(L, LUA_UPVALUE(2), start->chunk);
     if (start->function == Py_None)
         lua.pushnil(L);
     else
         lua.pushlstring(L, PyBytes_AS_STRING(start->function), (size_t)PyBytes_GET_SIZE(start->function));
-    bytes = push_strings(L, start, 0, start->key_count);
-    bytes += push_strings(L, start, start->key_count, start->count);
+    if (!push_strings(L, start, 0, start->key_count, &bytes) || !push_strings(L, start, start->key_count, start->count, &bytes))
+        return 0;
     lua.pushnumber(L, (double)bytes);
     lua.insert(L, -3);
     return 6;
@@ -302,7 +315,8 @@ Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
     lua.pushlightuserdata(L, self);
     lua.getfield(L, CORE, "run_tables");
     lua.pushvalue(L, CHUNKS);
-    lua.pushcclosure(L, prepare_start, 2);
+    lua.getfield(L, HOST, "check_time");
+    lua.pushcclosure(L, prepare_start, 3);
     lua.rawset(L, LUA_REGISTRYINDEX);
     self->L = L;
     pool_install(L);
@@ -446,7 +460,7 @@ static PyObject *Accelerator_run(Accelerator *self, PyObject *const *args, Py_ss
     lua.pushlightuserdata(L, &start);
     /* Two calls in turn, so that the script starts as deep in C calls as it does from lupa. */
     status = lua.pcall(L, 1, 6, 0);
-    if (!status)
+    if (!status && lua.type(L, top + 1) != LUA_TNIL)
         status = lua.pcall(L, 5, LUA_MULTRET, 0);
     PyEval_RestoreThread(self->thread);
     self->thread = NULL;

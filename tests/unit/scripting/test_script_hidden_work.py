@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.commands.scripts.runtime import ScriptRuntime, get_runtime
 from raftkv.errors import CommandError
-from raftkv.scripting import engine
-from raftkv.versions import LATEST, V4, V5, V6
+from raftkv.scripting import Program, engine
+from raftkv.versions import LATEST, V4, V5, V6, V10
 from tests.unit.scripting.script_replica import Replica
 
 STEPS = 5_000_000
@@ -54,6 +55,13 @@ def is_stopped(reply: object) -> bool:
         "for i = 1, 1e5 do math.exp(i / 1e5) end",
         "local s = string.rep('a', 40) for i = 1, 1e4 do s:find('a*b') end",
         "local s = string.rep('a', 1e5) for i = 1, 200 do s:find('ab', 1, true) end",
+        "local s = string.rep('a', 1e5) for i = 1, 5000 do s:find('b', 2, true) end",
+        "return string.rep('a', 1e6):find(string.rep('a', 3e4) .. 'b', 1, true)",
+        "local s = string.rep('z', 10000) for i = 1, 5e4 do tonumber(s, 36) end",
+        "local s, t = string.rep('1', 1e5), {} for i = 1, 1000 do t[i] = s end return math.max(unpack(t))",
+        pytest.param(
+            f"local a, b = '{'x' * 10**5}', '{'x' * 10**5}y' for i = 1, 1e4 do local c = a < b end", id="constants"
+        ),
     ],
 )
 def test_work_within_an_instruction_is_charged(script: str) -> None:
@@ -139,3 +147,30 @@ def test_charges_do_not_depend_on_earlier_scripts_or_on_a_restart(monkeypatch: p
             stopped_at.add(replica.run("GETDEL", "n"))
             replica.run("DEL", "rounds")
     assert len(stopped_at) == 1
+
+
+def test_a_long_sort_costs_no_more_than_in_version_10() -> None:
+    program = Program(b"sort", b"local t = {} for i = 1, 3e5 do t[i] = i * 7919 % 1000003 end table.sort(t) return 1")
+    old, new = (ScriptRuntime(version, 10**9).engine for version in (V10, LATEST))
+    assert old.run(program, [], 0) == new.run(program, [], 0) == 1
+    assert 0.8 * old.steps_spent < new.steps_spent <= old.steps_spent
+
+
+@pytest.mark.parametrize("start", ["", "for i = 1, 1 do end"], ids=["without guards", "with guards"])
+def test_a_long_constant_counts_as_a_long_string(start: str) -> None:
+    """Otherwise the arguments of a wide call would be copied without asking the memory budget."""
+    replica = Replica(LATEST)
+    for size, is_long in ((1024, False), (1025, True)):
+        assert replica.eval(f"{start} return #'{'x' * size}'") == size
+        core = get_runtime(replica.machine.keyspace.library, LATEST).engine._shared.core
+        assert bool(core[b"environment"][b"(compare)"]) == is_long
+
+
+@pytest.mark.parametrize("at", [-100, -2, 0, 1, 1.9, 2, 4, 5, 5.5, 6, 100, "'2'", "nil", "0/0"])
+def test_the_search_for_one_byte_agrees_with_the_general_one(at: object) -> None:
+    script = (
+        f"return {{{{string.find('a,b,.', ARGV[1], {at}, true)}}, select('#', string.find('a,b,.', ARGV[1], {at}, 1))}}"
+    )
+    new, old = Replica(LATEST), Replica(V10)
+    for needle in ",.x":
+        assert new.eval(script, needle) == old.eval(script, needle)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from random import Random
 from unittest import mock
 
@@ -9,9 +10,10 @@ import pytest
 
 from raftkv.access.scripts import as_unrestricted
 from raftkv.errors import ApplyFailedError, LimitError, Position, ScriptInterruptedError, is_definite
-from raftkv.machine.batch import header, plain
+from raftkv.machine.batch import TXN, Group, encode_group, header, plain
 from raftkv.protocol.encoder import encode_command
 from raftkv.scripting import engine
+from raftkv.scripting.values import watched
 from raftkv.versions import LATEST, V10
 from tests.unit.scripting.script_replica import Replica
 
@@ -80,9 +82,139 @@ def test_a_read_only_script_gets_an_error(replica, script):
     assert after == 1
 
 
+def counting(calls, limit):
+    """Return a watchdog whose time is the number of checks, which it appends to ``calls``."""
+
+    def start():
+        began = len(calls)
+
+        def check(_steps):
+            calls.append(None)
+            return len(calls) - began > limit
+
+        return check
+
+    return start
+
+
+def read_without_step_hook(monkeypatch, script, *arguments, limit):
+    set_lua_clock(monkeypatch, "function() return 0 end")
+    replica = Replica(LATEST)
+    words = [b"%0100d" % number for number in range(10_000)]  # more than the extension converts by itself
+    replica.run("RPUSH", "list", *words)
+    replica.run("HSET", "hash", *words)
+    replica.apply([["XADD", "stream", number, *range(50)] for number in range(1, 101)])
+    replica.machine.local_watchdog = counting([], limit)
+    calls = [[b"EVAL_RO", script.encode(), b"0", *arguments], [b"EVAL_RO", b"return 1", b"0"]]
+    first, after = replica.machine.read(0, calls, 0, Random(0))
+    assert after == 1
+    return first
+
+
+@pytest.mark.parametrize(
+    "call", ["'LRANGE', 'list', 0, -1", "'HGETALL', 'hash'", "'XRANGE', 'stream', '-', '+'", "'HKEYS', 'hash'"]
+)
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_script_is_stopped_while_a_long_reply_enters_lua(monkeypatch, call, protocol):
+    script = f"redis.setresp({protocol}) pcall(redis.pcall, {call}) return 1"
+    assert read_without_step_hook(monkeypatch, script, limit=100) == 1
+    assert "at the time limit" in read_without_step_hook(monkeypatch, script, limit=10).message
+
+
+def test_a_script_is_stopped_while_its_arguments_enter_lua(monkeypatch):
+    arguments = [b"%d" % number for number in range(5000)]
+    assert read_without_step_hook(monkeypatch, "return #ARGV", *arguments, limit=100) == 5000
+    assert "at the time limit" in read_without_step_hook(monkeypatch, "return #ARGV", *arguments, limit=10).message
+
+
+def test_a_logged_script_is_interrupted_while_its_arguments_enter_lua(replica):
+    replica.machine.watchdog = lambda: mock.Mock(side_effect=ScriptInterruptedError)
+    with pytest.raises(ApplyFailedError) as caught:
+        replica.eval("return 1", *range(1000))
+    assert caught.value.is_interruption
+
+
+@pytest.mark.parametrize("count", [255, 256, 257, 1000])
+def test_watched_tables_have_the_layout_of_others(count):
+    lua = engine.new_lua()
+    describe = lua.eval("""function(t)
+        local keys = {}
+        for key in pairs(t) do keys[#keys + 1] = key end
+        t[#t + 2], t[2] = 1, nil
+        return #t, table.concat(keys, ' ')
+    end""")
+    items = [None if number % 7 == 6 else b"%d" % number for number in range(count)]
+    for value in (items, {b"k%d" % number: item for number, item in enumerate(items)}):
+        assert describe(watched(lua.table_from, lambda: None)(value)) == describe(lua.table_from(value))
+
+
+@pytest.mark.parametrize(
+    ("fill", "before", "is_watched"),
+    [
+        ("for i = 1, 2^18 do t[i] = i end", "", False),
+        ("for i = 1, 2^18 + 1 do t[i] = i end", "", True),
+        ("local s = ('x'):rep(3e4) for i = 1, 5e4 do t[i] = s end", "", True),
+        ("for i = 1, 1e4 do t[i] = i end", ", rawequal", True),
+    ],
+)
+def test_a_sort_that_could_take_very_long_is_watched(replica, fill, before, is_watched):
+    checks = []
+    replica.machine.watchdog = counting(checks, math.inf)
+    count = replica.eval(f"local t = {{}} {fill} table.sort(t{before}) return #t")
+    instructions_per_item = 1000 * len(checks) / count
+    assert (instructions_per_item > 40) == is_watched
+
+
+WORK = "for i = 1, 2e4 do end"
+"""Takes about twenty checks."""
+
+
+def interrupting_after(limit):
+    start = counting([], limit)
+
+    def raising():
+        is_overdue = start()
+
+        def check(steps):
+            if is_overdue(steps):
+                raise ScriptInterruptedError
+            return False
+
+        return check
+
+    return raising
+
+
+def test_the_scripts_of_a_transaction_share_their_time_but_not_those_of_a_pipeline(replica):
+    replica.machine.watchdog = interrupting_after(100)
+    assert replica.apply([["EVAL", WORK, 0]] * 30) == [None] * 30
+
+    def transaction(count):
+        group = Group(TXN, 0, count, encode_command([b"EVAL", WORK.encode(), b"0"]) * count)
+        return replica.machine.apply(replica.machine.index + 1, header(1, LATEST) + encode_group(group) * 5)
+
+    assert transaction(2) == [[None] * 2] * 5
+    with pytest.raises(ApplyFailedError) as caught:
+        transaction(30)
+    assert caught.value.is_interruption
+
+
+@pytest.mark.parametrize(("phase", "result"), [("BEFORE", "nil"), ("CHECK", "true"), ("AFTER", "nil")])
+def test_the_hooks_of_a_command_share_their_time(replica, phase, result):
+    replica.run(
+        "FUNCTION", "LOAD", f"#!lua name=lib\nredis.register_function('f', function() {WORK} return {result} end)"
+    )
+    replica.run(*as_unrestricted([b"HOOK.ADD", b"slow", b"*", phase.encode(), b"f"]))
+    replica.machine.watchdog = interrupting_after(100)
+    assert replica.apply([["SET", number, 1] for number in range(30)]) == ["OK"] * 30
+    with pytest.raises(ApplyFailedError) as caught:
+        replica.run("MSET", *range(60))
+    assert caught.value.is_interruption
+
+
 def test_an_entry_of_version_10_is_not_watched(replica):
     replica.version, replica.machine.watchdog = V10, mock.Mock()
-    assert replica.eval("for i = 1, 1e5 do end return 1") == 1
+    assert replica.eval("for i = 1, 1e5 do end return 1", *range(1000)) == 1
     replica.machine.watchdog.assert_not_called()
 
 

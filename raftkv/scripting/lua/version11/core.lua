@@ -48,6 +48,9 @@ function core.compile(code, name, is_nested)
   return setfenv(guarded, environment)
 end
 
+-- ------------------------------------------------------------ long constants
+environment["(long)"] = function() reserve(0, 0) end
+
 -- ------------------------------------------------------------ conversions to integers
 -- C does not define the conversion of a number beyond 64 bits. x86-64 gives -2^63, which ARM does only for negative ones.
 

@@ -83,3 +83,15 @@ end
 Math.mod = Math.fmod
 
 function Math.ldexp(...) return ldexp(integer_arguments(2, 2, two_numbers("ldexp", ...))) end
+
+-- A single call can convert thousands of numerals, for which neither sampling nor the watchdog would come in time.
+for _, name in ipairs({ "max", "min" }) do
+  local in_c = math[name]
+  Math[name] = function(...)
+    local _, _, third = ...
+    if third and environment["(compare)"] then -- the script holds a long string
+      for _, value in ipairs({ ... }) do charge_numeral(value) end
+    end
+    return in_c(...)
+  end
+end

@@ -4,6 +4,31 @@ function String.dump(...)
   core.fail("unable to dump given function")
 end
 
+-- ------------------------------------------------------------ sorting
+-- No hook runs while C compares, and some orders make Lua's quicksort quadratic. So a Lua function makes the comparisons
+-- of a list whose worst case is above that of SORT_ITEMS_MAX numbers.
+local SORT_ITEMS_MAX, ITEM_STEPS, FEW_ITEMS = 2 ^ 18, 7, 16
+local LESS_STEPS = 4 -- the part of ITEM_STEPS that `less` pays by its instructions
+local library = core.environment["(library)"]
+
+local function less(left, right) return left < right end
+
+function Table.sort(...)
+  local list, before = ...
+  if type(list) ~= "table" or #list < 2 then return sort(...) end
+  local bytes = 0
+  for at = 1, before and 0 or #list do
+    local value = rawget(list, at)
+    if type(value) == "string" then bytes = bytes + #value + 512 end
+  end
+  local steps = #list * ITEM_STEPS + bytes / 128
+  local is_long = before == nil and #list * steps > SORT_ITEMS_MAX ^ 2 * ITEM_STEPS
+  spend((is_long and steps - #list * LESS_STEPS or steps) * floor(log(#list) * 1.5 + 0.5))
+  if is_long then return sort(list, less) end
+  if not library[before] or #list <= FEW_ITEMS then return sort(...) end
+  return sort(list, function(left, right) return (before(left, right)) end) -- it may be a C function
+end
+
 -- ------------------------------------------------------------ arguments that C converts to integers
 local integer_argument, integer_arguments = core.integer_argument, core.integer_arguments
 local tonumber, unpack, char, find, gsub = tonumber, unpack, string.char, string.find, string.gsub
