@@ -48,6 +48,21 @@ function core.compile(code, name, is_nested)
   return setfenv(guarded, environment)
 end
 
+-- ------------------------------------------------------------ commands
+-- Returns `raised` of version6/redis.lua with `spend` written out, which saves every command a call.
+function core.new_raised(answer, OK, ROW)
+  return function(steps, value, kind, ...)
+    spent = spent + steps
+    if spent > BUDGET then halt("steps") end
+    if kind == nil then return value end
+    if kind == ROW then return { ... } end
+    if kind == OK then return { ok = value } end
+    local reply, failed = answer(value, kind, ...)
+    if failed then error(reply, 0) end
+    return reply
+  end
+end
+
 -- ------------------------------------------------------------ long constants
 environment["(long)"] = function() reserve(0, 0) end
 

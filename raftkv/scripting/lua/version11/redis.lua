@@ -1,6 +1,6 @@
 local FEW_WORDS = 6 -- these cannot be much larger than the heap
 local WORD_STEPS = 11 -- the instructions that measure one word, which the script gets back
-local environment = core.environment
+local environment, raised = core.environment, core.new_raised(answer, OK, ROW)
 
 local function export(count, words)
   local bytes = 0
