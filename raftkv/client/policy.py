@@ -46,6 +46,7 @@ from raftkv.client.errors import (
     WatchError,
     typed_error,
 )
+from raftkv.client.kinds import KILLS, full_name
 from raftkv.client.liveness import Liveness
 from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve
@@ -368,6 +369,8 @@ class Policy:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.
             exchange.block_s, exchange.reuse = block_s, not blocking.in_doubt
+        elif chunk[0].kind is RequestKind.READ and not chunk[0].atomic and full_name(chunk[0].commands[0]) in KILLS:
+            exchange.timeout_s = left_s  # a node is silent during a script, and would answer a second kill with NOTBUSY
         if shard.number < 0 or nearest:
             exchange.needs_leader = False
         outcome = yield exchange

@@ -143,6 +143,18 @@ def test_with_a_voter_down_the_errors_name_it_and_the_remedy(watched):
     assert db.get("written") is None
 
 
+def test_the_python_client_sends_a_kill_once(watched):
+    cluster = watched(1, first_attempt_s=3.0)
+    db = client(cluster, 0)
+    with RaftKV(cluster.addresses, attempt_timeout_s=1.0, deadline_s=60) as own, ThreadPoolExecutor() as pool:
+        own.get("key")
+        reply = pool.submit(db.eval, ENDLESS, 0)
+        wait_for_loop(cluster, 0)
+        assert own.script_kill()
+        assert ABORTED in str(reply.exception())
+    assert db.info("commandstats")["cmdstat_script|kill"]["calls"] == 1
+
+
 def test_the_python_client_kills_a_hook(watched):
     cluster = watched(1, first_attempt_s=0.0)
     db = client(cluster, 0)
