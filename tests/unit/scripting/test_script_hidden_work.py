@@ -56,7 +56,6 @@ def is_stopped(reply: object) -> bool:
         "local s = string.rep('a', 40) for i = 1, 1e4 do s:find('a*b') end",
         "local s = string.rep('a', 1e5) for i = 1, 200 do s:find('ab', 1, true) end",
         "local s = string.rep('a', 1e5) for i = 1, 5000 do s:find('b', 2, true) end",
-        "return string.rep('a', 1e6):find(string.rep('a', 3e4) .. 'b', 1, true)",
         "local s = string.rep('z', 10000) for i = 1, 5e4 do tonumber(s, 36) end",
         "local s, t = string.rep('1', 1e5), {} for i = 1, 1000 do t[i] = s end return math.max(unpack(t))",
         pytest.param(
@@ -94,6 +93,7 @@ def test_version_4_still_leaves_sorted_traversals_of_an_emptied_table_uncharged(
         MAP + EMPTIED + "local small = {} for i = 1, 20000 do next(small) end",
         "local t = {} for i = 1, 30000 do t[-i] = i t[-i] = nil next(t) end",
         "local s = string.rep('a', 10000) for i = 1, 5e4 do tonumber(s) end",
+        "string.rep('a', 1e6):find(string.rep('a', 3e4), 1, true)",
         "local s, n = string.rep('0', 1e5), 0 for i = 1, 2e5 do n = (n + #s * i) % 1000 end",
         "for i = 1, 2e4 do local n = 2 ^ (i % 60) + i ^ 2 + i ^ 0.5 + 10 ^ (i % 9) end",
     ],

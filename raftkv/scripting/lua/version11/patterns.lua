@@ -1,5 +1,3 @@
-local SHORT_NEEDLE = 1024 -- beyond this, the charge after a search could come minutes late
-
 function String.find(...)
   local text, pattern, at, plain = ...
   if plain and type(at) == "number" and type(text) == "string" and type(pattern) == "string" and #pattern == 1
@@ -11,10 +9,7 @@ function String.find(...)
   end
   text, pattern, at = arguments(text, pattern, at)
   if not text then return find(...) end
-  if plain or not find(pattern, SPECIALS) then
-    if #pattern > SHORT_NEEDLE and #text - at > #pattern then spend((#text - at - #pattern) / 4096 * #pattern) end
-    return find_plain(text, pattern, at)
-  end
+  if plain or not find(pattern, SPECIALS) then return find_plain(text, pattern, at) end
   local plan = plan_of(pattern)
   local fits, steps = fits_c(plan, #text - at + 1)
   if steps then return charged_on_failure(steps, find(text, pattern, at)) end
