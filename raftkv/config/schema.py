@@ -366,7 +366,7 @@ class SettingsSchema:
     script_time_limit_s: int = _setting(
         60,
         Integer(1, 31_536_000),
-        "Abort a command or transaction whose scripts, functions and hooks have used this much CPU time in all attempts.",
+        "Abort a command or transaction that runs Lua code and has used this much CPU time in all its attempts.",
         unit="seconds",
         runtime=True,
     )

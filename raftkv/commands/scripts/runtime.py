@@ -147,6 +147,7 @@ class ScriptRuntime:
         reply: Reply = None
         if (outer := ctx.memory) is None and ctx.keyspace.job_limits is not None:
             ctx.memory = new_budget(ctx)
+        watchdog = ctx.watchdog if ctx.keyspace.write_gate is None else ctx.time_together()  # with its hooks
         self.engine.budget, self.engine.watchdog = ctx.memory, ctx.watchdog
         try:
             if is_sharded := ctx.keyspace.slot_states is not None:
@@ -179,6 +180,7 @@ class ScriptRuntime:
             return reply
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
+            ctx.watchdog = watchdog
             ctx.memory, self.engine.budget, self.engine.watchdog = outer, None, None
             if self._error_counts:
                 self._report_errors(reply)

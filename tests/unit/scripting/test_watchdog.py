@@ -200,7 +200,10 @@ def test_the_scripts_of_a_transaction_share_their_time_but_not_those_of_a_pipeli
 
 
 @pytest.mark.parametrize(("phase", "result"), [("BEFORE", "nil"), ("CHECK", "true"), ("AFTER", "nil")])
-def test_the_hooks_of_a_command_share_their_time(replica, phase, result):
+@pytest.mark.parametrize(
+    "command", [("MSET", *range(60)), ("EVAL", "for i = 1, 30 do redis.call('SET', i, 1) end", 0)], ids=["MSET", "EVAL"]
+)
+def test_the_hooks_of_a_command_share_their_time(replica, phase, result, command):
     replica.run(
         "FUNCTION", "LOAD", f"#!lua name=lib\nredis.register_function('f', function() {WORK} return {result} end)"
     )
@@ -208,7 +211,7 @@ def test_the_hooks_of_a_command_share_their_time(replica, phase, result):
     replica.machine.watchdog = interrupting_after(100)
     assert replica.apply([["SET", number, 1] for number in range(30)]) == ["OK"] * 30
     with pytest.raises(ApplyFailedError) as caught:
-        replica.run("MSET", *range(60))
+        replica.run(*command)
     assert caught.value.is_interruption
 
 
