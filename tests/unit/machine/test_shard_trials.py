@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -294,8 +296,9 @@ def test_a_script_is_timed_in_its_trial_but_not_once_the_transaction_is_decided(
     shard.version = LATEST
     watchdogs, run = [], Engine.run
     monkeypatch.setattr(Engine, "run", lambda self, *args: watchdogs.append(self.watchdog) or run(self, *args))
-    watchdog = shard.machine.watchdog = lambda: lambda _steps: False
+    check = Mock(return_value=False)
+    shard.machine.watchdog = lambda: check
     prepare(shard, ["EVAL", INCR, "1", "a"])
-    assert watchdogs[0] is watchdog
+    assert watchdogs[0]() is check
     assert commit(shard) == b":1\r\n"
     assert watchdogs[-1] is None
