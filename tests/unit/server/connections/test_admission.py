@@ -78,7 +78,9 @@ ROUTES = {
 
 
 @pytest.fixture
-def server(tmp_path):
+def server(tmp_path, monkeypatch):
+    # A kill starts a task instead of a request, and there is no event loop here.
+    monkeypatch.setattr(dispatcher, "kill_script", lambda node: node.requests.append(node.under_test))
     one, other = socket.socketpair()
     with one, other:
         yield Server(tmp_path, (one, other))
@@ -99,6 +101,7 @@ def check(server, route, **mode):
             with suppress(RaftKVError):
                 admission.admit(server, client, resolved)
                 allowed.append((resolved.wrapped or resolved).authorized)
+        server.under_test = SimpleNamespace(commands=[argv])
         send(server, connection, encode_commands(sent))
         started = [command for request in server.requests for command in request.commands]
         assert all(command in allowed for command in started), f"not admitted: {started}"
