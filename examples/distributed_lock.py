@@ -58,13 +58,14 @@ def try_release(lock: Lock) -> bool:
 def run_scenario(client: RaftKV[str], *, fenced: bool) -> None:
     """Run the scenario: Anna takes the lock and pauses past its expiry, Ben takes it and writes, Anna resumes."""
     name = f"lock:demo-{secrets.token_hex(4)}"
-    anna, ben = client.lock(name, timeout=0.5), client.lock(name, timeout=5)
+    anna, ben = client.lock(name, timeout=30), client.lock(name, timeout=30)
     document = Document(fenced=fenced)
 
     first = try_acquire(anna)
     assert first is not None
     print(f"  Anna gets the lock, token {first}; Ben gets {try_acquire(ben)}")
     print("  Anna's process pauses until the lock has expired ...")
+    anna.extend(0.5, replace_ttl=True)  # skips most of the wait
     ben.acquire()
     second = ben.fencing_token
     document.write("Ben's work", second)
