@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+from contextlib import suppress
 from typing import Any, Final
 
 from chaos.toxiproxy.connection import Connection
 from chaos.toxiproxy.toxics import Toxic
-from raftkv.util.setting_types import join_address, split_address
+from raftkv.consensus.transport.resolver import Resolver
+from raftkv.util.setting_types import is_ip_address, join_address, split_address
 
 BACKLOG: Final = 1024
 ACCEPT_RETRY_S: Final = 1.0
 """The delay after a failed accept, for example when the process has run out of file descriptors."""
+LOOKUP_S: Final = 30.0
 
 log: Final = logging.getLogger("raftkv.toxiproxy")
 
@@ -37,6 +40,7 @@ class Proxy:
         self._last_error = ""
         self._listener: tuple[socket.socket, asyncio.Task[None]] | None = None
         self._dialling: set[asyncio.Task[None]] = set()
+        self._resolver = Resolver()
 
     @property
     def enabled(self) -> bool:
@@ -94,10 +98,10 @@ class Proxy:
         connection = Connection(f"{self._seed} {number}", list(self.toxics.values()), self._connections.discard)
         self._connections.add(connection)
         try:
-            await loop.create_connection(lambda: connection.server, *split_address(self.upstream))
+            await self._dial(connection.server)
             await loop.connect_accepted_socket(lambda: connection.client, client)
             self._last_error = ""
-        except OSError as error:
+        except (OSError, ValueError) as error:
             if self._last_error != str(error):  # log a repeated error only once
                 self._last_error = str(error)
                 log.warning("%s cannot connect to %s: %s", self.name, self.upstream, error)
@@ -106,6 +110,16 @@ class Proxy:
                 client.close()
                 connection.abort()
                 self._connections.discard(connection)
+
+    async def _dial(self, server: asyncio.BaseProtocol) -> None:
+        """Try the upstream's addresses in turn. The name of an absent container must not delay other proxies."""
+        loop, (name, port) = asyncio.get_running_loop(), split_address(self.upstream)
+        *others, last = [name] if is_ip_address(name) else await self._resolver.resolve(name, LOOKUP_S)
+        for host in others:
+            with suppress(OSError):
+                await loop.create_connection(lambda: server, host, port)
+                return
+        await loop.create_connection(lambda: server, last, port)
 
     # ------------------------------------------------------------------ toxics
     def put_toxic(self, toxic: Toxic) -> None:

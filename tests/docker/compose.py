@@ -153,6 +153,12 @@ def run_on_member(port: str, node: str, command: str, *options: str) -> Any:
     return json.loads(console_request(port, f"/commands?node={node}", "--json", body, *options))["replies"][0]
 
 
+def reaches(port: str, node: str) -> bool:
+    origin = f"http://localhost:{port}"
+    request = ("-H", f"Origin: {origin}", "--json", '{"commands": [["PING"]]}', f"{origin}/commands?node={node}")
+    return succeeds("curl", "-sf", "--noproxy", "*", *request)
+
+
 def test_the_image_serves_every_file_of_the_console_on_loopback(compose):
     """The image installs a wheel, so this also checks the package data."""
     port = compose.env["N1_CONSOLE_PORT"]
@@ -185,6 +191,7 @@ def test_the_chaos_cluster_serves_its_console_and_passes_a_run_of_transactions(c
             wait_until(lambda health=health: succeeds(*health), "the node serves", 90)
         assert "<title>raftkv" in console_request(ports[0], "/console")
         assert json.loads(console_request(ports[0], "/whoami"))["faults"]
+        wait_until(lambda: reaches(ports[0], "n5"), "n1 reaches n5", 90)  # a quorum serves without this link
         assert run_on_member(ports[0], "n5", "FAULT CUT n1") == {"status": "OK"}
         assert run_on_member(ports[0], "n5", "FAULT HEAL") == {"status": "OK"}
         verdict = run(*words, "run", "--rm", "--no-deps", "-T", "chaos", env=env)

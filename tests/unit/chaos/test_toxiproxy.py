@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import json
@@ -20,9 +21,11 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
 from chaos.toxiproxy.launch import start_server
 from chaos.toxiproxy.mesh import Mesh
+from chaos.toxiproxy.proxy import Proxy
 from chaos.toxiproxy.server import run
 from raftkv.config import load
 from raftkv.errors import ConfigError
+from raftkv.util.setting_types import split_address
 
 LOOPBACK = "127.0.0.1"
 WAIT_S = 20
@@ -346,6 +349,35 @@ def test_stalled_reader_blocks_its_sender(proxy, behind, toxic):
 
 
 # ------------------------------------------------------------------ the command
+def test_lookups_that_hang_do_not_delay_another_proxy(behind, monkeypatch):
+    """In Compose, nodes dial peers whose containers have not started, and so have no DNS record yet."""
+    answered, look_up = threading.Event(), socket.getaddrinfo
+
+    def getaddrinfo(host, *args, **kwargs):
+        if host == "absent":
+            answered.wait()
+            raise socket.gaierror("no such name")
+        return look_up(LOOPBACK, *args, **kwargs)
+
+    async def connect():
+        port = behind.getsockname()[1]
+        absent, present = (Proxy(name, f"{LOOPBACK}:0", f"{name}:{port}", 0) for name in ("absent", "present"))
+        await absent.start()
+        await present.start()
+        behind.setblocking(False)
+        with contextlib.ExitStack() as stack:
+            for action in absent.stop, present.stop, answered.set:
+                stack.callback(action)
+            for proxy in [absent] * 40 + [present]:
+                _, writer = await asyncio.open_connection(*split_address(proxy.listen))
+                stack.callback(writer.close)
+            accepted, _ = await asyncio.wait_for(asyncio.get_running_loop().sock_accept(behind), WAIT_S)
+            accepted.close()
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    asyncio.run(connect())
+
+
 def test_a_file_of_proxies_is_read_or_refused(tmp_path):
     file = tmp_path / "proxies.json"
     with pytest.raises(ConfigError, match=r"cannot read .*proxies\.json: No such file"):
