@@ -81,6 +81,8 @@ class RefusedError(CommandError):
 
 SESSIONS_FULL: Final = "other large replies take the memory that sessions have, so nothing was changed; try again"
 """The end of a refusal that the session stores. The Python client sends such a command again, as a new request."""
+NEEDS_OTHER_SLOTS: Final = "The script was rolled back. On the proxy port and in the Python client, it may use any key"
+"""The end of the refusal of a script that has left its slots. Those two then run it as a transaction across shards."""
 
 
 class LimitError(RefusedError):

@@ -106,6 +106,8 @@ TIMELINES: Final = since(V11)
 """Leaders commit epochs, so that archives and backups can tell histories apart."""
 TRANSACTION_SUMS: Final = since(V11)
 """Shards sum the IDs of their transactions, to notice equal losses."""
+OPEN_ROUNDS: Final = since(V11)
+"""A transaction may lock more keys as its scripts find them."""
 RESTRICTED_VOTES: Final = since(V11)
 """A member that may have lost entries restricts its vote."""
 VALUE_PIECES: Final = since(V11)

@@ -24,6 +24,7 @@ from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.transaction_orders import Once, Part, TransactionId, TransactionOrder
 from raftkv.serialization import encode_msgpack
 from raftkv.store.slots import key_slot
+from raftkv.versions import OPEN_ROUNDS
 
 _ORIGIN: Final = b"fuzzer"
 _DAMAGED_SHARE: Final = 0.05
@@ -45,6 +46,8 @@ def _orders(machine: StateMachine, step: Step, rng: Random) -> Iterator[Transact
             yield replace(prepared.order, round=2, at_ms=prepared.time_ms + rng.choice((0, 1, 5000)))
         elif choice < 0.65:
             yield _decision(prepared.order, requests, rng, is_prepared=True)
+        elif prepared.order.round == orders.OPEN:  # another trial, which must leave no trace
+            yield replace(prepared.order, at_ms=prepared.time_ms)
     if state.decisions and rng.random() < 0.7:
         yield orders.Confirm([(transaction, b"+OK\r\n") for transaction in state.decisions])
     if requests and rng.random() < 0.5:
@@ -54,6 +57,8 @@ def _orders(machine: StateMachine, step: Step, rng: Random) -> Iterator[Transact
         transaction = TransactionId(_ORIGIN, max(0, step.position - rng.choice((0, 0, 0, 2))), step.timestamp_ms)
         revision, proto = machine.shards.directory.revision, rng.choice(_PROTOCOLS)
         order = orders.Prepare(transaction, max(0, step.position - 8), part, proto, 1, 0, revision=revision)
+        if machine.cluster_version in OPEN_ROUNDS and rng.random() < 0.2:
+            order = replace(order, round=orders.OPEN)
         yield order if rng.random() < 0.7 else _decision(order, requests, rng, is_prepared=False)
 
 

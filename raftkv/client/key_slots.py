@@ -19,6 +19,13 @@ _IRREGULAR: Final = frozenset(
 _ONE_KEY_AT: Final = {
     name: at for name, at in FIRST_KEY_AT.items() if name not in LAST_KEY_AND_STEP and name not in _IRREGULAR
 }
+SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
+
+
+def finds_keys(argv: Sequence[bytes]) -> bool:
+    """Return whether a command may use keys that it does not name: a script, or SORT with a pattern."""
+    name = argv[0].upper()
+    return name in SCRIPTS or (name in {b"SORT", b"SORT_RO"} and any(b"*" in word for word in argv[2:]))
 
 
 def slots_of(commands: Iterable[Sequence[bytes]]) -> set[int]:

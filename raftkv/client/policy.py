@@ -56,6 +56,7 @@ from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
+    NEEDS_OTHER_SLOTS,
     SESSIONS_FULL,
     AuthError,
     BusyError,
@@ -481,6 +482,10 @@ class Policy:
             shard.nodes.check_soon()
             request.start_anew_after(Failure.STORED_REFUSAL)
             request.whole_keyspace = True
+        elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.whole_keyspace and request.finds_keys:
+            budget.last_error = reply  # any session has stored this refusal too
+            request.start_anew_after(Failure.STORED_REFUSAL)
+            request.whole_keyspace = True
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
         elif code in _IN_DOUBT:
@@ -660,7 +665,9 @@ class Policy:
             if not request.atomic and (request.spans_shards or (request.slots and slots.isdisjoint(request.slots))):
                 yield from nested(self.run([request]))  # a read of keys that are not watched
                 return False
-            request.whole_keyspace |= len(slots | request.slots) > 1
+            request.whole_keyspace |= len(slots | request.slots) > 1 or (
+                request.finds_keys and self.topology.has_transactions
+            )
         shard = self.topology.shard_at(address) or self.topology.first
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
         outcome = yield Exchange(
@@ -766,6 +773,8 @@ def _expired(shard: Shard, request: Request, reply: ResponseError) -> None:
 
 def _may_be_overtaken(reply: ResponseError) -> bool:
     """Return whether the node goes on with the later requests of an exchange after it has refused one like this."""
+    if reply.message.endswith(NEEDS_OTHER_SLOTS):
+        return True
     return reply.code in {"MOVED", "CROSSSLOT"} or (reply.code == "TRYAGAIN" and "would reorder" in reply.message)
 
 

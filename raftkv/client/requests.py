@@ -11,7 +11,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, with_timeout
-from raftkv.client.key_slots import slots_of
+from raftkv.client.key_slots import SCRIPTS, finds_keys, slots_of
 from raftkv.client.nodes import STATUS
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
@@ -110,6 +110,16 @@ class Request(Delivery):
     def crosses_slots(self) -> bool:
         """Whether a sharded cluster is to run the request as a transaction across slots."""
         return len(self.slots) > 1 and self.may_cross_slots
+
+    @property
+    def finds_keys(self) -> bool:
+        """Whether it may turn out to need keys in other slots, and is then to run as a transaction across slots."""
+        return self.may_cross_slots and any(map(finds_keys, self.commands))
+
+    @property
+    def is_script(self) -> bool:
+        """Whether it is a single script."""
+        return not self.atomic and self.commands[0][0].upper() in SCRIPTS
 
     @property
     def replies(self) -> int:

@@ -6,18 +6,21 @@ A request with keys in several slots is a transaction across shards, which the n
 shard of the session logs the decision, so the same rules apply as long as that shard has any of the keys.
 
 The shards of a pipeline work concurrently. Order is kept for each key, but not between keys.
+
+A script goes to the shard of its declared keys, and again as a transaction across shards if it is rolled back there for
+using others. So it runs alone, and the consecutive scripts of a pipeline share a transaction from the start.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from itertools import chain, count
+from itertools import chain, count, takewhile
 from random import Random
 from typing import Final, TypeAlias
 
 from raftkv.client.command_table import WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
-from raftkv.client.errors import CrossSlotError, ResponseError
+from raftkv.client.errors import CrossSlotError, ResponseError, typed_error
 from raftkv.client.key_slots import keys_of
 from raftkv.client.kinds import KILLS, full_name
 from raftkv.client.legacy.version9_spanning import MERGED, gather
@@ -33,6 +36,8 @@ Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outc
 NOT_IN_TRANSACTION: Final = (
     "CROSSSLOT a transaction can hold a command for all keys only when every shard has cluster version 10"
 )
+SCRIPTS_TOGETHER_MAX: Final = 64
+_ABORTED: Final = "was aborted by SCRIPT KILL"
 _ANY_DATABASE: Final = frozenset({b"PUBSUB", b"SPUBLISH", b"RAFT.TOKEN"})
 """The routed commands that do not depend on the selected database."""
 
@@ -64,6 +69,8 @@ class Router:
                 return
             if waiting[0].spans_shards:
                 yield from self._span(waiting[0])
+            elif len(waiting) > 1 and len(scripts := [*takewhile(self._may_join, waiting[:SCRIPTS_TOGETHER_MAX])]) > 1:
+                yield from self._run_scripts(scripts)
             elif self._runs_alone(waiting[0]) or len(waiting) == 1:
                 yield from self._send(self._destination(waiting[0]), waiting[:1])
             else:
@@ -101,9 +108,33 @@ class Router:
         One in doubt is repeated as it was sent. If that was before the cluster was sharded, its session may have stored
         CROSSSLOT, which must not pass for the transaction's reply.
         """
-        if request.crosses_slots and not request.in_doubt and not self._is_eventual(request):
+        finds_keys = request.finds_keys and self._topology.has_transactions and not self._is_eventual(request)
+        is_coordinated = request.crosses_slots or (finds_keys and not request.is_script)
+        if is_coordinated and not request.in_doubt and not self._is_eventual(request):
             request.whole_keyspace = True
-        return request.spans_shards or request.whole_keyspace or request.crosses_slots
+        return request.spans_shards or request.whole_keyspace or request.crosses_slots or finds_keys
+
+    def _may_join(self, request: Request) -> bool:
+        is_new = request.session is None and not request.in_doubt and request.kind is RequestKind.WRITE
+        is_sharded = self._topology.has_transactions and not self._is_eventual(request)
+        return is_new and request.is_script and request.finds_keys and is_sharded
+
+    def _run_scripts(self, scripts: Sequence[Request]) -> Flow:
+        """Run scripts as one transaction. If that is refused, run them one by one, so that each gets its own reply."""
+        joined = Request([item.commands[0] for item in scripts], RequestKind.WRITE, atomic=True, whole_keyspace=True)
+        try:
+            yield from self._run([joined])
+        finally:
+            joined.release_sequence()
+        reply = joined.reply
+        for at, request in enumerate(scripts):
+            if isinstance(reply, list):
+                own = reply[at]
+                request.finish(typed_error(own, request.sole_command) if isinstance(own, ResponseError) else own)
+            elif isinstance(reply, ResponseError) and reply.definite and _ABORTED not in reply.message:
+                yield from self._run([request])
+            else:
+                request.finish(reply)
 
     def _is_eventual(self, request: Request) -> bool:
         return self._topology.eventual and request.commands[0][0].upper() not in _ANY_DATABASE
@@ -209,6 +240,15 @@ def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[R
     """
     refused: dict[bytes, list[Request]] = {}
     is_moved = set(moved)
+    for at, request in enumerate(chunk):  # it was sent before the cluster was known to be sharded, and may use any key
+        if (
+            request in is_moved
+            and request.whole_keyspace
+            and request.finds_keys
+            and any(item.done for item in chunk[at:])
+        ):
+            is_moved.remove(request)
+            request.finish(BusyError("not run: it needs keys of other slots, and a later command has run"))
     for request in chunk:
         keys = {key for argv in request.commands for key in keys_of(argv)}
         has_overtaken = request.done and not isinstance(request.reply, RaftKVError) and not keys.isdisjoint(refused)

@@ -130,10 +130,15 @@ def _is_confined(prefix: bytes, slot: int | None) -> bool:
     return has_tag and key_slot(prefix) == slot
 
 
+def leaves_slot(pattern: bytes, key: bytes) -> bool:
+    """Return whether a pattern of SORT can form a key outside the slot of ``key``."""
+    prefix, star, _ = pattern.partition(b"\0")[0].partition(b"*")
+    return bool(star) and not _is_confined(prefix, key_slot(key))
+
+
 def check_pattern(option: str, pattern: bytes, key: bytes) -> None:
     """Refuse a pattern of SORT unless every key that it can form is in the slot of ``key``."""
-    prefix, star, _ = pattern.partition(b"\0")[0].partition(b"*")
-    if star and not _is_confined(prefix, key_slot(key)):
+    if leaves_slot(pattern, key):
         raise CommandError(
             f"{option} option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots; "
             "begin the pattern with the hash tag of the sorted key, as in {user:1}:weight:*"

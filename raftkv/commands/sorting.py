@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import Any, Final
@@ -16,9 +17,9 @@ from typing import Any, Final
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.held_values import held_bytes_max
-from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.registry import Argv, Command, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
-from raftkv.commands.slots import check_pattern
+from raftkv.commands.slots import check_pattern, leaves_slot
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError, LimitError, WrongTypeError
@@ -36,7 +37,9 @@ LOOKUPS_MAX: Final = 1 << 23
 """The maximum of elements times GET patterns. With several patterns, a short command could otherwise exhaust memory."""
 _ARG_COUNTS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 """The number of arguments that each option takes."""
+SORTS: Final = frozenset({"SORT", "SORT_RO"})
 _ITSELF: Final = b"#"
+_SORTABLE: Final = ("list", "set", "zset")
 _NOT_A_NUMBER: Final = "One or more scores can't be converted into double"
 _SPACES: Final = b" \t\n\v\f\r"
 
@@ -99,6 +102,42 @@ def _reads_other_keys(argv: Argv) -> bool:
     return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _option_pairs(argv))
 
 
+def reads_other_slots(called: Command | None, argv: Argv) -> bool:
+    """Return whether a call is a SORT whose patterns can form keys outside the slot of the sorted key."""
+    if called is None or called.name not in SORTS:
+        return False
+    return any(word in {b"BY", b"GET"} and leaves_slot(value, argv[1]) for word, value in _option_pairs(argv))
+
+
+def pattern_keys(ctx: Context, argv: Argv) -> Iterator[bytes]:
+    """Yield the keys that the patterns of a SORT form from the present values, up to the point at which it would fail."""
+
+    def formed(pattern: bytes | None, elements: Iterable[bytes]) -> Iterator[bytes]:
+        if pattern is not None and (parts := _split_pattern(pattern)) is not None:
+            yield from (parts[0] + element + parts[1] for element in elements)
+
+    with suppress(CommandError):
+        options, value = _parse(argv[2:], may_store=True), ctx.db.get(argv[1])
+        if value is not None and type_name(value) in _SORTABLE:
+            orders_sets = options.target is not None or ctx.in_script
+            yield from formed(None if options.unsorted else options.by, value)
+            elements = _elements(ctx, value, options, orders_sets=orders_sets) if options.get else ()
+            _check_lookups(ctx, len(elements), len(options.get))
+            for pattern in options.get:
+                yield from formed(pattern, elements)
+
+
+def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """Return what precedes and follows the element in a pattern's keys, and any hash field. None if it has no ``*``."""
+    read = pattern.partition(b"\0")[0]  # Redis stops at the first NUL
+    if (star := read.find(b"*")) < 0:
+        return None
+    arrow = read.find(b"->", star + 1)
+    if 0 <= arrow < len(read) - 2:
+        return pattern[:star], pattern[star + 1 : arrow], pattern[arrow + 2 :]
+    return pattern[:star], pattern[star + 1 :], b""
+
+
 def _option_pairs(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
     """Yield each option together with the argument that follows it."""
     at = 2
@@ -116,15 +155,11 @@ def _lookup(ctx: Context, pattern: bytes, elements: Iterable[bytes]) -> Lookup:
     """
     if pattern == _ITSELF:
         return lambda element: element
-    read = pattern.partition(b"\0")[0]  # Redis stops at the first NUL
-    star = read.find(b"*")
-    if star < 0:
+    if (parts := _split_pattern(pattern)) is None:
         return lambda _: None
-    arrow = read.find(b"->", star + 1)
-    is_field = 0 <= arrow < len(read) - 2
-    before, after = pattern[:star], pattern[star + 1 : arrow if is_field else None]
-    name, kind = pattern[arrow + 2 :], HASH if is_field else STRING
-    db = ctx.db
+    before, after, name = parts
+    is_field = bool(name)
+    db, kind = ctx.db, HASH if is_field else STRING
     cold = ReadAhead(db, kind, lambda: (before + element + after for element in dict.fromkeys(elements)))
     from_disk: dict[bytes, bytes | None] = {}  # so that the repeats of an element share one read and one result
 
@@ -235,7 +270,7 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
         for pattern in options.get:
             check_pattern("GET", pattern, argv[1])
     value = ctx.db.get(argv[1])
-    if value is not None and type_name(value) not in ("list", "set", "zset"):
+    if value is not None and type_name(value) not in _SORTABLE:
         raise WrongTypeError
     orders_sets = options.target is not None or ctx.in_script
     elements = [] if value is None else _elements(ctx, value, options, orders_sets=orders_sets)

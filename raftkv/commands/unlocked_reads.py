@@ -41,19 +41,28 @@ class UnlockedReads:
             packed = left.pop()
         else:
             try:
-                packed = encode_msgpack(_pack(call()))
+                packed = pack_reply(call())
             except CommandError as error:
-                packed = encode_msgpack(_pack(error))
+                packed = pack_reply(error)
             self.recorded.setdefault(name, []).append(packed)
         if memory is not None:
             memory.hold(ELEMENT_BYTES + len(packed))
-        if isinstance(result := _unpack(msgspec.msgpack.decode(packed)), CommandError):
+        if isinstance(result := unpack_reply(packed), CommandError):
             raise result
         return result
 
 
+def pack_reply(reply: Reply) -> bytes:
+    """Encode a reply with the types that a script can tell apart. Neither version of RESP has them all."""
+    return encode_msgpack(_pack(reply))
+
+
+def unpack_reply(packed: bytes) -> Reply:
+    """Decode the result of :func:`pack_reply`."""
+    return _unpack(msgspec.msgpack.decode(packed))
+
+
 def _pack(reply: Reply) -> Any:
-    """Keep the types that a script can tell apart. Neither version of RESP has them all."""
     match reply:
         case list() | tuple():
             return [next((tag for tag, kind in _SEQUENCES.items() if type(reply) is kind), "list"), *map(_pack, reply)]

@@ -175,6 +175,8 @@ class ScriptRuntime:
             if is_sharded and (slot := self._slot.refused) is not None:
                 ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
+            if is_sharded and (self._slot.left or isinstance(reply, CommandError)) and not self._is_hook:
+                reply = self._slot.final_reply(reply, ctx.version)
             if isinstance(reply, CommandError) and (is_sharded or ctx.keyspace.databases[database].eventual):
                 return without_redirect(reply)  # an eventual database has no slots, but may be on a shard
             return reply

@@ -2,8 +2,8 @@
 
 The guard lets a script declare keys of several slots only in a transaction across slots.
 
-A script that touches another slot is rolled back. Its error is never one that makes a node or client run it again, since
-that would not help. Only a script that finds its first slot locked is repeated.
+A script that touches another slot is rolled back, and its error ends with :data:`NEEDS_OTHER_SLOTS`. That is no redirect,
+since running it on another shard would not help. Only a script that finds its first slot locked is repeated by its node.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
     check_flush,
@@ -23,13 +23,21 @@ from raftkv.commands.slots import (
     single_key_commands,
     slot_keys,
 )
+from raftkv.commands.sorting import reads_other_slots
 from raftkv.commands.unlocked_reads import UnlockedReads
-from raftkv.errors import CommandError, LimitError
+from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError, LimitError, RefusedError
 from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS, key_slot
 
 _REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ", b"-TRYAGAIN the replies before ")
+NEEDS_OTHER_SLOTS_END: Final = f"{NEEDS_OTHER_SLOTS}\r\n".encode()
+_LOCKED: Final = (
+    "Script attempted to access a slot that a transaction across shards has locked; declare the key in KEYS, so that "
+    "the script waits for it"
+)
 
 
 class ScriptSlot:
@@ -40,6 +48,8 @@ class ScriptSlot:
         self._via_proxy = self._may_refuse = False
         self.refused: int | None = None
         """The locked slot that the script has tried to use first. All its further calls fail."""
+        self.left: str | None = None
+        """The first error for a key outside its slots."""
         self._single_key = single_key_commands()
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only those slots are served, so that the fast path leaves all others to :meth:`check`."""
@@ -47,6 +57,7 @@ class ScriptSlot:
     def begin(self, keys: Sequence[bytes], *, via_proxy: bool, may_refuse: bool) -> None:
         """Start a script whose declared keys the shard has accepted."""
         self._via_proxy, self._may_refuse, self.refused, states = via_proxy, may_refuse, None, self.states
+        self.left = None
         for slot in self._slots:
             states[slot] = FOREIGN
         self._slots = [*map(key_slot, keys)]
@@ -58,7 +69,7 @@ class ScriptSlot:
         if argv[0] in self._single_key and len(argv) > 1 and self.states[key_slot(argv[1])] == OWNED:
             return
         if self.refused is not None:
-            raise _locked_error()
+            raise LimitError(_LOCKED)
         command = data_command(argv, version)
         self._may_refuse &= argv[0].upper() != b"PUBLISH"
         if reads is None:  # a trial refuses every flush, and the locks in its way would be its own
@@ -81,26 +92,44 @@ class ScriptSlot:
                 reads.read(b"slot %d" % slot, partial(self._check_free, keyspace, slot))
                 reads.slots.add(slot)
             self._slots, self.states[slot] = [slot], OWNED
-        if any(self.states[slot] != OWNED for slot in slots):
+        if any(self.states[slot] != OWNED for slot in slots) or _sorts_by_other_slots(command, argv, version):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
-            raise LimitError(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
+            raise self._leave(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
+
+    @versioned
+    def final_reply(self, reply: Reply, _version: int) -> Reply:
+        """Return the refusal of a script that has left its slots, even if it has caught the error. No other reply may
+        end like it, or the script would run twice.
+        """
+        if self.left is not None:
+            return LimitError(f"{self.left}. {NEEDS_OTHER_SLOTS}")
+        if isinstance(reply, CommandError) and needs_other_slots(line := encode(reply, 2)):
+            return reply if isinstance(reply, RefusedError) else CommandError(f"{line[1:-2].decode(errors='replace')}.")
+        return reply
+
+    def _leave(self, message: str) -> LimitError:
+        self.left = self.left or message
+        return LimitError(message)
 
     def _check_free(self, keyspace: Keyspace, slot: int) -> None:
         if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:
             self.refused = slot if self._may_refuse else None
-            raise _locked_error()
+            raise self._leave(_LOCKED)
         if not is_served(keyspace, slot):
-            raise LimitError(
+            raise self._leave(
                 "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
                 "the script is sent to its shard"
             )
 
 
-def _locked_error() -> LimitError:
-    return LimitError(
-        "Script attempted to access a slot that a transaction across shards has locked; declare the key in KEYS, so that "
-        "the script waits for it"
-    )
+@versioned
+def _sorts_by_other_slots(command: Command | None, argv: Argv, _version: int) -> bool:
+    return reads_other_slots(command, argv)
+
+
+def needs_other_slots(reply: bytes) -> bool:
+    """Return whether the encoded reply to a script says that it was rolled back for leaving its slots."""
+    return reply.endswith(NEEDS_OTHER_SLOTS_END) and reply.startswith(b"-")
 
 
 def without_redirect(error: CommandError) -> CommandError:

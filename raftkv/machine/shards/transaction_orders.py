@@ -26,6 +26,9 @@ TRANSACTIONS: Final = b"transactions"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
 KEEP_MS: Final = 60_000
 """A shard accepts a transaction for this long after its start, and remembers its outcome at least as long."""
+OPEN: Final = 0
+"""The round of a :class:`Prepare` that may be repeated with more keys."""
+_ANY_SIZE: Final = 2**62
 Digest: TypeAlias = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
@@ -92,7 +95,11 @@ class _Order(Struct, frozen=True, tag=True, array_like=True):
 
 
 class Prepare(_Order, frozen=True):
-    """Checks a part, stores it and locks its keys. In round 2, it replaces the part of round 1."""
+    """Checks a part, stores it and locks its keys. In round 2, it replaces the part of the earlier rounds.
+
+    From cluster version 11, any number of :data:`OPEN` rounds may take the place of round 1. Each adds to the locks. One
+    with ``at_ms`` also tries the commands, and returns their replies: at that time, or no earlier if it has ``keys``.
+    """
 
     id: TransactionId
     finished_below: Natural
@@ -102,7 +109,7 @@ class Prepare(_Order, frozen=True):
     decider: ShardNumber
     patience_ms: Natural
     """How long the leader lets the locks stand before it asks the decider."""
-    round: Literal[1, 2] = 1
+    round: Literal[0, 1, 2] = 1
     at_ms: Timestamp = 0
     """In round 2, the time at which the effects were computed, and at which they will run."""
     revision: Natural = 0
@@ -168,7 +175,7 @@ class Outcome(Struct, frozen=True, array_like=True):
     """The result of an order that is not an error. An error means that nothing was done.
 
     =========  ==========================================================================================
-    prepared   The locks are held since ``time_ms``.
+    prepared   The locks are held since ``time_ms``. An open round has its ``index``, and any packed ``replies``.
     committed  The part has run, with ``replies``. They are None once they have been dropped.
     aborted    This attempt will never commit.
     forgotten  The attempt is too old or finished, so its outcome is unknown here. ``time_ms`` is the shard's.
@@ -197,6 +204,8 @@ _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 def transaction_group(order: TransactionOrder, allowance: int = 0) -> Group:
     """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given."""
+    if isinstance(order, Prepare) and order.round == OPEN:  # with an allowance, it needs cluster version 11
+        allowance = allowance or _ANY_SIZE
     return control_group(TRANSACTIONS, encode_msgpack(order), *([b"%d" % allowance] if allowance else ()))
 
 

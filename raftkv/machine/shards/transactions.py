@@ -26,6 +26,7 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
+from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import SessionRequest
@@ -80,8 +81,8 @@ class Prepared(msgspec.Struct, array_like=True):
 
     @property
     def is_final(self) -> bool:
-        """Whether no second round can add writes to the part."""
-        return self.order.round > 1 or not self.order.part.keys
+        """Whether no further round can add writes to the part."""
+        return self.order.round > 1 or (self.order.round == 1 and not self.order.part.keys)
 
 
 class _Packed(msgspec.Struct, array_like=True):
@@ -213,8 +214,8 @@ class TransactionState:
 
     def _prepare(self, context: Context, order: orders.Prepare, allowance: int) -> Outcome:
         self.outcomes.acknowledge(order.id, order.finished_below, context.now_ms)
-        known = self.prepared.get(order.id)
-        if known is not None and order.round <= known.order.round:
+        known, is_open = self.prepared.get(order.id), order.round == orders.OPEN
+        if known is not None and order.round <= known.order.round != orders.OPEN:
             return Outcome("prepared", time_ms=known.time_ms)
         if (ending := self._ending_of(context, order.id)) is not None:
             return ending
@@ -222,6 +223,8 @@ class TransactionState:
             return Outcome("aborted")
         self._step_into(order.part)
         claim, time_ms = self._claim(context, order), order.at_ms or context.now_ms
+        if is_open and order.part.keys:
+            time_ms = max(time_ms, context.now_ms)
         if (refusal := self._admit(context, order, claim, time_ms)) is not None:
             return refusal
         if self.lacks_room(order, context.version):
@@ -229,11 +232,13 @@ class TransactionState:
         put_backs = [] if known is None else known.put_backs
         prepared = Prepared(order, time_ms, context.out_of_memory, None, None, claim.writes, put_backs)
         self._lock(prepared, claim)
-        measured = self._try_part(context, order, time_ms, allowance)
+        measured, replies = self._try_part(context, order, time_ms, allowance)
         if not self._lock_undeclared(context.keyspace, prepared, claim):
             return self._abort(context, order.id)
         if self._host.runner.growth.ceiling is not None:
             prepared.reserved_bytes = measured + _unmeasured_bytes(context.keyspace, order.part, context.version)
+        if is_open:
+            return Outcome("prepared", [*map(pack_reply, replies)] or None, time_ms, context.index)
         return Outcome("prepared", time_ms=time_ms)
 
     def _decide(self, context: Context, order: orders.Decide, allowance: int) -> Outcome:
@@ -336,7 +341,8 @@ class TransactionState:
     # ------------------------------------------------------------ parts
     def _claim(self, context: Context, order: orders.Prepare | orders.Decide) -> Claim:
         claim, held = claim_of_part(context.keyspace, order.part, context.version), self._claims.get(order.id)
-        if held is not None and claim.keys is None and claim.slots <= held.slots:
+        is_open = isinstance(order, orders.Prepare) and order.round == orders.OPEN
+        if held is not None and claim.keys is None and claim.slots <= held.slots and not is_open:
             # Computed effects use only the keys that were locked for them, since no copied series has a compaction rule.
             # Claiming their whole slots now would bypass the queue, and fail for as long as other keys there are busy.
             claim = claim._replace(keys=held.keys)
@@ -348,9 +354,9 @@ class TransactionState:
         """Return or raise whatever keeps a part from running at ``time_ms``."""
         host, keyspace, part = self._host, context.keyspace, order.part
         admission.check_databases(keyspace, part, has_keys=bool(claim.slots))
-        is_keyless = claim.is_everything and claim_of_part(keyspace, part, context.version) is EVERYTHING
-        if not is_keyless:
-            if (unserved := self._unserved(context, claim.slots)) is not None:
+        own = claim_of_part(keyspace, part, context.version) if claim.is_everything else claim
+        if not (is_keyless := own is EVERYTHING):
+            if (unserved := self._unserved(context, own.slots)) is not None:
                 return unserved
         elif keyspace.rebalancing:
             raise CommandError(
@@ -488,13 +494,15 @@ class TransactionState:
             if lifts_alarm:
                 runner.set_refusal(refusal)
 
-    def _try_part(self, context: Context, order: orders.Prepare, time_ms: int, allowance: int) -> int:
-        """Run a part that has its locks, roll it back, and return the growth that was counted. If it is refused, abort
-        it and raise the error.
+    def _try_part(
+        self, context: Context, order: orders.Prepare, time_ms: int, allowance: int
+    ) -> tuple[int, list[Reply]]:
+        """Run a part that has its locks, roll it back, and return the growth that was counted and the replies. If it is
+        refused, abort it and raise the error.
         """
         first_round = self.trials.pop(order.id, None)
-        if not _needs_trial(context, order.part, allowance) or (savepoint := atomicity.begin(context)) is None:
-            return 0
+        if not _needs_trial(context, order, allowance) or (savepoint := atomicity.begin(context)) is None:
+            return 0, []
         growth, library = self._host.runner.growth, context.keyspace.library
         grown_before, free = growth.grown, None if growth.ceiling is None else growth.ceiling - growth.grown
         trial = Trial(order.id, context.keyspace.job_limits, free, slots=first_round.slots if first_round else [])
@@ -513,7 +521,7 @@ class TransactionState:
                 raise found
         trial.reply_bytes = payload_bytes(found)
         self.trials[order.id], library.time_us = trial, time_us  # no other script may get the same time
-        return added
+        return added, found
 
     def _lock_undeclared(self, keyspace: Keyspace, prepared: Prepared, claim: Claim) -> bool:
         """Lock what the trial has used beyond ``claim``. Return False if that is taken."""
@@ -652,8 +660,13 @@ def _without_large_replies(context: Context, part: Part, replies: list[Reply]) -
     return kept
 
 
-def _needs_trial(context: Context, part: Part, allowance: int) -> bool:
-    """Return whether a part might be refused, and a write or the coordinator's memory depends on that."""
+def _needs_trial(context: Context, order: orders.Prepare, allowance: int) -> bool:
+    """Return whether the coordinator asks for a part's replies, or else whether the part might be refused, and a write
+    or the coordinator's memory depends on that.
+    """
+    part = order.part
+    if order.round == orders.OPEN:
+        return bool(order.at_ms and part.commands)
     return may_be_refused(context, part.commands, REPLY_BYTES_MAX) and (allowance > 0 or _affects_writes(context, part))
 
 

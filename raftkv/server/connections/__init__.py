@@ -1,6 +1,7 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.across_slots import (
+    can_reach_any_key,
     check_caller,
     exec_across_slots,
     spans_slots,
@@ -45,6 +46,7 @@ __all__ = [
     "address_of",
     "authorize",
     "blocking_timeout_ms",
+    "can_reach_any_key",
     "check_caller",
     "close_if_disconnected",
     "connect_as",

@@ -8,9 +8,11 @@ from hashlib import sha256
 from itertools import compress
 from typing import Final
 
+from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import mark_proxied
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import writes_all_shards, writes_prefix
+from raftkv.commands.sorting import reads_other_slots
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import split_replies
 from raftkv.machine.batch import SessionRequest, WatchedKey
@@ -26,13 +28,23 @@ from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Transaction, Watch
 from raftkv.store.slots import key_slot
+from raftkv.versions import OPEN_ROUNDS
 
 _LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
 """The server commands that run with a transaction's data commands."""
 
 
-def spans_slots(queue: Sequence[ResolvedCommand]) -> bool:
-    """Return whether commands use the keys of several slots."""
+def can_reach_any_key(node: ConnectionHost) -> bool:
+    """Return whether the coordinator can run a script that leaves its slots. Below that, it gains nothing by taking one."""
+    return node.machine.cluster_version in OPEN_ROUNDS
+
+
+def spans_slots(node: ConnectionHost, queue: Sequence[ResolvedCommand]) -> bool:
+    """Return whether commands may use the keys of several slots."""
+    if can_reach_any_key(node) and any(
+        item.argv[0].upper() in SCRIPTS or reads_other_slots(item.command, item.argv) for item in queue
+    ):
+        return True
     if any(item.command.scope == "data" and writes_all_shards(item.command) for item in queue):
         return True
     if any(writes_prefix(item.command, item.argv) for item in queue):
@@ -52,6 +64,7 @@ def transact(
     session: SessionRequest | None = None,
     once: Once | None = None,
     outcome_timeout_s: float = 0.0,
+    has_left_slots: bool = False,
 ) -> asyncio.Future[bytes]:
     """Run authorized commands atomically, and return the encoded reply. A disconnect does not interrupt them."""
     return node.shards.transact(
@@ -67,6 +80,7 @@ def transact(
             node.settings.request_timeout_ms / 1000,
             outcome_timeout_s,
             node.settings.script_time_limit_s,
+            has_left_slots,
         )
     )
 

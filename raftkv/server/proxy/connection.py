@@ -305,7 +305,7 @@ class ProxyDispatcher(Dispatcher):
 
     def _exec(self, resolved: ResolvedCommand) -> Reply:
         queue = self.client.transaction or []
-        if self.client.eventual or not any(item.command.name.startswith("EVALSHA") for item in queue):
+        if self.client.eventual or not any(item.command.name.startswith("EVAL") for item in queue):
             return self._start_transaction(resolved)
 
         async def after_sharing() -> Reply:
@@ -318,7 +318,7 @@ class ProxyDispatcher(Dispatcher):
     def _start_transaction(self, resolved: ResolvedCommand) -> Reply:
         client, queue = self.client, self.client.transaction or []
         version = self.node.machine.cluster_version
-        is_coordinated = self._are_watches_coordinated(version) if client.watches else spans_slots(queue)
+        is_coordinated = self._are_watches_coordinated(version) if client.watches else spans_slots(self.node, queue)
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"
         if queue or not is_once:
             transactions.was_coordinated = is_coordinated and not client.eventual

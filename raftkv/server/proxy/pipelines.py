@@ -3,6 +3,10 @@
 The usual case takes no task and parses nothing. A request may be a shared batch, whose rows belong to different
 clients, so that many unpipelined commands cost one exchange per shard. If anything unusual happens (a redirect, a
 failure, a slow shard), the rows continue separately, and each waits only for its own shards.
+
+A script goes to the shard of its declared keys. If it is rolled back there for using others, it runs again as a transaction
+across shards. So nothing of its client may be in flight beside it, and the consecutive scripts of a pipeline share a
+transaction from the start.
 """
 
 from __future__ import annotations
@@ -18,11 +22,14 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, all_commands
+from raftkv.commands.scripts.script_slot import NEEDS_OTHER_SLOTS_END, needs_other_slots
 from raftkv.commands.slots import writes_prefix
+from raftkv.commands.sorting import SORTS, reads_other_slots
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
-from raftkv.fast import merge_replies, split_by_shard
+from raftkv.fast import merge_replies, split_by_shard, split_replies
 from raftkv.fast.plain_proxy import Part
 from raftkv.machine.results import NOT_RUN
+from raftkv.machine.stepper import SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state import (
     SMALL_BYTES,
@@ -33,13 +40,13 @@ from raftkv.server.client_state import (
     SharedBatch,
     resolve,
 )
-from raftkv.server.connections import transact
+from raftkv.server.connections import can_reach_any_key, transact
 from raftkv.server.proxy.collected import CollectedReplies, Replies
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange, lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
-from raftkv.server.proxy.upstream import TOO_LARGE
+from raftkv.server.proxy.upstream import SCRIPT_NAME, TOO_LARGE
 from raftkv.server.telemetry import contain, containment
 from raftkv.store.slots import key_slot
 
@@ -47,6 +54,8 @@ STRAGGLER_S: Final = 0.1
 """How long the clients of a shared batch wait for a shard that only others need."""
 IN_TURN_S: Final = 2.0
 """How long the reads of a failed batch are repeated one by one. The rest then start together, as their shard may be down."""
+SCRIPTS_TOGETHER_MAX: Final = 64
+"""How many scripts of a pipeline share a transaction, and with it their locks and their time limit."""
 
 
 @cache
@@ -55,7 +64,7 @@ def key_positions() -> dict[bytes, int]:
     table = dict.fromkeys(SCRIPTS, -2)
     for item in all_commands():
         first, last, step = item.keys
-        if item.scope == "data" and first and last >= -1 and item.key_finder is None:
+        if item.scope == "data" and first and last >= -1 and item.key_finder is None and item.name not in SORTS:
             table[item.name.encode()] = first | step << 8 | max(last, 0) << 16
     return table
 
@@ -99,7 +108,7 @@ class Scatter:
         router, request, sender = self._router, self._request, self._sender
         raw = request.raw or encode_commands(request.commands)
         found = split_by_shard(raw, request.count, router.owners, key_positions())
-        if found is None or not router.scripts.are_shared(raw):
+        if found is None or not router.scripts.are_shared(raw) or _has_pipelined_script(request, raw):
             self._start_rows()
             return
         if router.is_eventual(sender.context.db):
@@ -124,7 +133,8 @@ class Scatter:
             return
         plain = []
         for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
-            if split_by_shard(raw, size, router.owners, key_positions()) and router.scripts.are_shared(raw):
+            is_plain = split_by_shard(raw, size, router.owners, key_positions()) and router.scripts.are_shared(raw)
+            if is_plain and not (size > 1 and SCRIPT_NAME.search(raw)):
                 plain.append(at)
             else:
                 self._finish_later(row, run_parsed(router, alone, row.commands, row.client))
@@ -154,7 +164,8 @@ class Scatter:
         answers = self._answers
         answers[index] = replies
         self._missing -= 1
-        if not fits or self._errors or self._rows is not None or MOVED in replies or NOT_RUN in replies:
+        is_refused = MOVED in replies or NOT_RUN in replies or NEEDS_OTHER_SLOTS_END in replies
+        if not fits or self._errors or self._rows is not None or is_refused:
             self._continue_rows()
         elif not self._missing:
             if self._timer is not None:
@@ -215,9 +226,11 @@ class Scatter:
 
     def _finish_row(self, row: _Row) -> None:
         router, request, replies = self._router, row.request, row.replies.items
-        if not row.replies.is_in_memory or NOT_RUN in replies or any(reply.startswith(MOVED) for reply in replies):
-            sender = self._sender.but(shared=False)
-            self._finish_later(request, router.follow(sender, request.commands, row.replies, writes=self._writes))
+        is_refused = any(reply.startswith(MOVED) or needs_other_slots(reply) for reply in replies)
+        if not row.replies.is_in_memory or NOT_RUN in replies or is_refused:
+            sender, commands = self._sender.but(shared=False), request.commands
+            followed = router.follow(sender, commands, row.replies, writes=self._writes)
+            self._finish_later(request, _with_any_keys(router, sender, commands, followed))
         else:
             request.complete_raw(b"".join(replies))
             self._done()
@@ -236,6 +249,14 @@ class Scatter:
             self._done()
 
         self._router.spawn(finish())
+
+
+def _has_pipelined_script(request: PendingRequest, raw: bytes) -> bool:
+    if request.count == len(request.sizes) or not SCRIPT_NAME.search(raw):
+        return False
+    return not request.is_shared or any(
+        size > 1 and SCRIPT_NAME.search(row) for row, size in zip(request.rows, request.sizes, strict=True)
+    )
 
 
 class _Row:
@@ -258,12 +279,12 @@ class _Row:
 
 
 async def run_parsed(router: Router, sender: Sender, commands: list[Argv], client: Client | None = None) -> list[bytes]:
-    """Run any data commands. One without a key, or with keys in several slots, waits for those before it, and those
-    after it wait for it. No shard sees the latter whole, so this node accounts for them as commands of ``client``.
+    """Run any data commands. One without a key, a script, or one with keys in several slots waits for those before it,
+    and those after it wait for it. No shard sees the latter whole, so this node accounts for them as commands of ``client``.
     """
     if not (eventual := router.is_eventual(sender.context.db)):
-        await router.scripts.share(commands)
-    steps = [_Step(argv, eventual=eventual) for argv in commands]
+        await router.scripts.share(commands, is_coordinated=False)
+    steps = [_Step(argv, eventual=eventual, reaches_any_key=can_reach_any_key(router.node)) for argv in commands]
     at = 0
     with closing(Replies(router.collected, len(steps))) as replies:
         for same in _in_turns(steps):
@@ -277,16 +298,20 @@ async def run_parsed(router: Router, sender: Sender, commands: list[Argv], clien
 
 def _in_turns(steps: list[_Step]) -> Iterator[list[_Step]]:
     """Yield the steps that can run together."""
-    for (handler, _), group in groupby(steps, lambda step: (step.handler, step.slot is None)):
+    for kind, group in groupby(steps, lambda step: None if step.is_script else (step.handler, step.slot is None)):
         same = [*group]
-        yield from [same] if handler is None else ([step] for step in same)
+        size = SCRIPTS_TOGETHER_MAX if kind is None else len(same) if kind[0] is None else 1
+        yield from (same[at : at + size] for at in range(0, len(same), size))
 
 
 async def _run_steps(router: Router, sender: Sender, steps: list[_Step], client: Client | None) -> list[bytes]:
     handler, argv, started = steps[0].handler, steps[0].argv, router.node.clock.monotonic()
+    if steps[0].is_script and len(steps) > 1:
+        return await _run_scripts(router, sender, steps, client)
     if handler is None:
         argvs, slots = [step.argv for step in steps], [step.slot for step in steps]
-        return await router.run(sender, argvs, slots, writes=any(step.writes for step in steps))
+        replies = router.run(sender, argvs, slots, writes=any(step.writes for step in steps))
+        return await _with_any_keys(router, sender, [step.authorized for step in steps], replies)
     try:
         reply = await handler(router, sender, argv)
         if handler is not _across_slots:
@@ -298,25 +323,63 @@ async def _run_steps(router: Router, sender: Sender, steps: list[_Step], client:
     return [reply]
 
 
+async def _run_scripts(router: Router, sender: Sender, steps: list[_Step], client: Client | None) -> list[bytes]:
+    """Run scripts as one transaction. If that is refused, run them one by one, so that each gets its own reply."""
+    node, context, commands = router.node, sender.context, [step.authorized for step in steps]
+    await router.scripts.share(commands)
+    started = node.clock.monotonic()
+    try:
+        reply = await transact(node, sender.user, context.db, context.proto, commands, is_multi=True)
+    except RaftKVError as error:
+        return [encode(error, 2)] * len(steps)
+    if reply.startswith(b"*"):
+        if client is not None:
+            for argv in commands:
+                node.account.record_coordinated(client, context.db, argv, started)
+        return split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(steps)) or []
+    if SCRIPT_ABORTED.encode() in reply:  # it must not run again
+        return [reply] * len(steps)
+    return [(await _run_steps(router, sender, [step], client))[0] for step in steps]
+
+
+async def _with_any_keys(
+    router: Router, sender: Sender, commands: list[Argv], pending: Awaitable[list[bytes]]
+) -> list[bytes]:
+    """Return the replies of a shard, unless it has rolled back a script that must run across shards."""
+    replies = await pending
+    if len(replies) > 1 or not needs_other_slots(replies[0]) or unwrap_script(commands[0])[0].upper() not in SCRIPTS:
+        return replies
+    try:
+        return [await _across_slots(router, sender, commands[0], has_left_slots=True)]
+    except RaftKVError as error:
+        return [encode(error, 2)]
+
+
 class _Step:
     """A parsed command, and how to route it. An invalid one goes to this node's shard, which reports the error."""
 
-    __slots__ = ("argv", "handler", "slot", "writes")
+    __slots__ = ("argv", "authorized", "handler", "is_script", "slot", "writes")
 
-    def __init__(self, argv: Argv, *, eventual: bool) -> None:
+    def __init__(self, argv: Argv, *, eventual: bool, reaches_any_key: bool) -> None:
+        self.authorized = argv
         self.argv = script = unwrap_script(argv)  # the shard attaches the user's permissions itself
         self.handler: Handler | None = None
         self.slot: int | None = None
-        self.writes = False
+        self.writes = self.is_script = False
         if isinstance(resolved := resolve(script), ResolvedCommand):
             self.handler = spanning_handler(resolved.command.full_name, eventual=eventual)
             keys = keys_in(resolved.command, script)
             self.slot, self.writes = first_slot(keys), resolved.command.write
             spans_slots = any(key_slot(key) != self.slot for key in keys) or writes_prefix(resolved.command, script)
+            if reaches_any_key and not eventual:
+                self.is_script = script[0].upper() in SCRIPTS
+                spans_slots = spans_slots or reads_other_slots(resolved.command, script)
             if spans_slots and not eventual:
                 self.argv, self.handler = argv, _across_slots
 
 
-async def _across_slots(router: Router, sender: Sender, argv: Argv) -> bytes:
+async def _across_slots(router: Router, sender: Sender, argv: Argv, *, has_left_slots: bool = False) -> bytes:
     """Unlike other handlers, return the encoded reply. Marking it as Raw would copy it."""
-    return await transact(router.node, sender.user, sender.context.db, sender.context.proto, [argv])
+    context = sender.context
+    await router.scripts.share([argv])
+    return await transact(router.node, sender.user, context.db, context.proto, [argv], has_left_slots=has_left_slots)

@@ -49,10 +49,13 @@ class SharedScripts:
         """Return whether encoded commands can run without :meth:`share`."""
         return _DIGEST_HEAD not in raw or all(self.is_shared(digest.lower()) for digest in _CALLED_DIGEST.findall(raw))
 
-    async def share(self, commands: Iterable[Argv]) -> None:
-        """Copy the scripts that the commands call by digest, including those that an EVAL among them will cache."""
+    async def share(self, commands: Iterable[Argv], *, is_coordinated: bool = True) -> None:
+        """Copy the scripts that the commands call by digest, including those that an EVAL among them will cache. A
+        coordinator may run an EVAL itself, which would cache it nowhere, so those are copied too.
+        """
         calls = [argv for argv in map(unwrap_script, commands) if len(argv) > 1]
-        called = (argv[1].lower() for argv in calls if argv[0].upper() in _BY_DIGEST)
+        called = [argv[1].lower() for argv in calls if argv[0].upper() in _BY_DIGEST]
+        called += [digest_of(argv[1]) for argv in calls if is_coordinated and argv[0].upper() == b"EVAL"]
         if digests := [digest for digest in called if not self.is_shared(digest)]:
             texts = {digest_of(argv[1]): argv[1] for argv in calls if argv[0].upper() == b"EVAL"}
             with suppress(RaftKVError):  # the command's own shard has the last word

@@ -17,7 +17,7 @@ from raftkv.server.proxy.context import FAILED, Context, encode_frame
 from raftkv.server.telemetry import containment
 
 TOO_LARGE: Final = "the replies are above client_output_buffer_limit"
-_SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
+SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
 """Finds scripts among commands that are not parsed. An argument that matches only costs the shard some time."""
 
 Answered: TypeAlias = Callable[[bytes, str], None]
@@ -106,7 +106,7 @@ class Upstream(asyncio.Protocol):
         """
         self._answered, self._at, self._missing = answered, 0, count
         self._room = context.reply_bytes_max(self.bytes_max, self._memory.limit)
-        self.write(replace(context, scripts=True) if _SCRIPT_NAME.search(data) else context, head + data)
+        self.write(replace(context, scripts=True) if SCRIPT_NAME.search(data) else context, head + data)
 
     def write(self, context: Context, data: bytes) -> None:
         """Send commands without waiting for replies."""

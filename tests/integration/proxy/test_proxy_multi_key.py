@@ -120,7 +120,7 @@ def test_a_script_across_shards_has_the_permissions_of_its_user(proxy, other, ke
 def test_a_refused_command_leaves_its_keys_unchanged_and_unlocked(proxy, keys):
     proxy.request("SETRANGE", keys[0], VALUE_BYTES_MAX, "x")
     assert "hash tag" in proxy.call("RENAME", *keys)
-    assert "Pass every key in KEYS" in proxy.call("EVAL", SAME_AS_ARGV, 2, keys[1], b"{%b}2" % keys[0], "GET", "third")
+    assert "hash tag" in proxy.call("EVAL", SAME_AS_ARGV, 0, "RENAME", *keys)
     assert proxy.request("DEL", *keys) == 1
 
 

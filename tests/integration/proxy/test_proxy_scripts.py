@@ -24,10 +24,7 @@ def test_every_command_that_spans_shards_is_refused(proxy, key):
     assert proxy.request("DBSIZE") == 1
 
 
-def error_of(executed, suffix):
-    """Return the error of a transaction of one script. Only one that may write is discarded."""
-    if suffix:
-        return executed[0]
+def error_of(executed):
     assert executed.startswith("EXECABORT"), executed
     return executed
 
@@ -50,10 +47,10 @@ def test_every_way_to_run_a_script_is_covered(proxy, other, key, restricted):
             proxy.send(b"".join(map(encode, [("SET", key, 1), call, ("MULTI",), call, ("EXEC",)])))
             _, pipelined, _, _, queued = (proxy.read() for _ in range(5))
             assert REFUSAL in pipelined
-            assert REFUSAL in error_of(queued, suffix)
+            assert REFUSAL in error_of(queued)
             proxy.send(b"".join(map(encode, [("MULTI",), (name + suffix, script, 0, "DBSIZE"), ("EXEC",)])))
             _, _, keyless = (proxy.read() for _ in range(3))
-            assert REFUSAL in error_of(keyless, suffix)
+            assert REFUSAL in error_of(keyless)
     assert "raft.as" not in str(other.request("INFO", "commandstats"))
     other.request("ACL", "DELUSER", "scripter")
     other.request("FUNCTION", "DELETE", "calls")

@@ -39,7 +39,7 @@ class Atomicity:
     """Follows each transaction through the logs of all shards.
 
     A transaction is decided at most once, while all its other parts are prepared, and not after it has ended there. A
-    part commits if and only if it was decided, and the decision outlives all parts. Locks are taken in shard order and
+    part commits if and only if it was decided, and the decision outlives all parts. Locks are first taken in shard order and
     exclude each other, and their keys neither change nor move.
     """
 
@@ -107,7 +107,10 @@ class Atomicity:
             if transaction in shard.ended:
                 raise Violation("prepared again", f"{transaction} has ended on shard {number}, but locks keys there")
             highest = max((at for at, other in self._shards.items() if transaction in other.held), default=number)
-            if transaction not in shard.held and highest > number:
+            if isinstance(order, orders.Prepare) and order.round == orders.OPEN and order.at_ms:
+                self.counts["open_rounds_with_trials" if order.part.commands else "open_rounds"] += 1
+                shard.values.pop(transaction, None)  # it may have locked more keys
+            elif transaction not in shard.held and highest > number:
                 raise Violation("lock order", f"{transaction} locks shard {number} after shard {highest}")
             shard.held[transaction] = prepared.order
             return
@@ -127,7 +130,7 @@ class Atomicity:
             raise Violation("not atomic", f"{transaction} has ended on shard {number}, which now decides it")
         for other in order.others:
             held = self._shards[other].held.get(transaction)
-            if held is None or held.at_ms != order.at_ms:
+            if held is None or held.at_ms != order.at_ms or held.round == orders.OPEN:
                 raise Violation("not atomic", f"{transaction} is decided, but is not prepared on shard {other}")
         self._decided.add(transaction)
         self.counts["decided_alone" if not order.others else f"decided_in_round_{1 + bool(order.at_ms)}"] += 1

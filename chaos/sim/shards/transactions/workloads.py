@@ -17,16 +17,19 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.shards import Transaction, Watch
+from raftkv.server.shards.transactions.values import SMALL_BYTES_MAX
 from raftkv.store.slots import key_slot
 
 LISTS: Final = (b"a", b"b", b"c", b"d")
 ACCOUNTS: Final = (b"alice", b"bob", b"carol")
 PURSES: Final = (b"left", b"right")
+LEDGERS: Final = (b"ledger-1", b"ledger-2")
+"""Hashes with a balance, which are too large to be copied for a script."""
 COINS: Final = (b"coin-1", b"coin-2", b"coin-3")
 NAMES: Final = (b"here", b"there")
 """One key, which has a deadline, is renamed back and forth between these."""
 LEASE, RENEWALS = b"lease", b"renewals"
-TRANSACTION_SLOTS: Final = tuple(map(key_slot, (*LISTS, *ACCOUNTS, *PURSES, *NAMES, LEASE, RENEWALS)))
+TRANSACTION_SLOTS: Final = tuple(map(key_slot, (*LISTS, *ACCOUNTS, *PURSES, *LEDGERS, *NAMES, LEASE, RENEWALS)))
 THINK_S: Final = 0.08
 
 APPEND_SCRIPT: Final = b"""
@@ -35,6 +38,12 @@ for at, key in ipairs(KEYS) do
     replies[at] = ARGV[at] == '' and redis.call('LRANGE', key, 0, -1) or redis.call('RPUSH', key, ARGV[at])
 end
 return replies
+"""
+UNDECLARED_SCRIPT: Final = b"local KEYS = {unpack(ARGV, #ARGV / 2 + 1)}" + APPEND_SCRIPT
+"""The same, with the keys after the elements."""
+DEPOSIT_SCRIPT: Final = b"""
+local ledger = 'ledger-' .. (redis.call('DECRBY', KEYS[1], ARGV[1]) % 2 + 1)
+return redis.call('HSET', ledger, 'balance', (redis.call('HGET', ledger, 'balance') or 0) + ARGV[1])
 """
 TRANSFER_SCRIPT: Final = b"""
 redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) - ARGV[1])
@@ -129,6 +138,8 @@ class Appender(TransactionClient):
             self.run_multi([(key, b"") for key in LISTS], "never", pause)
         elif choice < 0.55:
             self.run_watched(keys[0], accesses[1:], rng.choice(RETRIES), pause)
+        elif choice < 0.62:
+            self.run_undeclared(accesses, rng.choice(RETRIES), pause)
         else:
             (self.run_multi if choice < 0.8 else self.run_script)(accesses, rng.choice(RETRIES), pause)
 
@@ -163,6 +174,10 @@ class Appender(TransactionClient):
         keys, elements = zip(*accesses, strict=True)
         self.transact(script(APPEND_SCRIPT, keys, *elements), retry, self._recorder(accesses, done))
 
+    def run_undeclared(self, accesses: Sequence[Access], retry: Retry, done: Finish) -> None:
+        keys, elements = zip(*accesses, strict=True)
+        self.transact(script(UNDECLARED_SCRIPT, keys[:1], *elements, *keys), retry, self._recorder(accesses, done))
+
     def run_watched(self, key: bytes, accesses: Sequence[Access], retry: Retry, done: Finish) -> None:
         """Read ``key`` under WATCH. If EXEC succeeds, the read counts as a part of its transaction."""
         record = self._recorder([(key, b""), *accesses], done)
@@ -179,6 +194,7 @@ class Appender(TransactionClient):
 # -- transfers
 AUDIT: Final[list[Argv]] = [
     *([b"GET", key] for key in ACCOUNTS),
+    *([b"HGET", key, b"balance"] for key in LEDGERS),
     *([b"LRANGE", key, b"0", b"-1"] for key in PURSES),
     *([b"PEXPIRETIME", key] for key in NAMES),
 ]
@@ -189,6 +205,7 @@ def opening_entry() -> bytes:
     commands = [
         [b"DEL", PURSES[0]],
         [b"RPUSH", PURSES[0], *COINS],
+        *([b"HSET", key, b"ballast", bytes(SMALL_BYTES_MAX)] for key in LEDGERS),
         [b"SET", NAMES[0], b"1", b"PXAT", b"%d" % DEADLINE_MS],
     ]
     return encode_group(Group(PLAIN, 0, len(commands), encode_commands(commands)))
@@ -196,7 +213,8 @@ def opening_entry() -> bytes:
 
 def check_audit(replies: Sequence[Any]) -> None:
     """Check the replies to AUDIT: the balances add up to 0, and each coin and the named key exist exactly once."""
-    balances, purses, deadlines = replies[: len(ACCOUNTS)], replies[len(ACCOUNTS) : -len(NAMES)], replies[-len(NAMES) :]
+    count = len(ACCOUNTS) + len(LEDGERS)
+    balances, purses, deadlines = replies[:count], replies[count : -len(NAMES)], replies[-len(NAMES) :]
     coins = sorted(coin for purse in purses for coin in purse)
     if sum(int(item or 0) for item in balances) or coins != [*COINS] or sorted(deadlines) != [-2, DEADLINE_MS]:
         raise Violation("wrong total", f"an audit finds the balances {balances}, {purses} and deadlines {deadlines}")
@@ -213,6 +231,8 @@ class Teller(TransactionClient):
             self.transact(multi(AUDIT), "never", self._on_audit)
         elif choice < 0.45:
             self.transact(multi([[b"DECRBY", source, amount], [b"INCRBY", target, amount]]), retry, self._on_reply)
+        elif choice < 0.53:
+            self.transact(script(DEPOSIT_SCRIPT, [source], amount), retry, self._on_reply)
         elif choice < 0.6:
             self.transact(script(TRANSFER_SCRIPT, [source, target], amount), retry, self._on_reply)
         elif choice < 0.75:

@@ -12,6 +12,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
 from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, writes_all_shards, writes_prefix
+from raftkv.commands.sorting import SORTS, reads_other_slots
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import key_modes
 from raftkv.protocol.encoder import encode
@@ -54,6 +55,11 @@ class Call:
     def is_script(self) -> bool:
         """Whether it runs a script or a function."""
         return self.unwrapped[0].upper() in SCRIPTS
+
+    @property
+    def finds_keys(self) -> bool:
+        """Whether it may use keys that it does not name."""
+        return self.is_script or (self.command is not None and self.command.name in SORTS)
 
     def key_modes(self) -> list[tuple[bytes, str]]:
         """Return its keys, each with RO, RW, OW or RM (:mod:`raftkv.commands.key_specs`)."""
@@ -118,6 +124,8 @@ class Resolver:
             )
         owner = self._owner
         shards = [owner(key_slot(key)) for key in keys]
+        if reads_other_slots(command, unwrapped):
+            return Call(database, argv, command, keys, shards)
         if shards.count(shards[0]) == len(shards):
             return Call(database, argv, command, keys, shards, Split([(shards[0], argv)]))
         if command.group == "stream" and len(set(keys)) < len(keys):  # splitting would evade the limit on repeats

@@ -14,11 +14,12 @@ from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
-from xxhash import xxh3_64_digest
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
-from raftkv.errors import BusyError, LimitError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.commands.slots import HASH_TAG_ADVICE
+from raftkv.errors import NEEDS_OTHER_SLOTS, BusyError, LimitError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
@@ -31,12 +32,14 @@ from raftkv.machine.transactions import DISCARDED, discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.routing.retries import Retries
+from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
 from raftkv.server.shards.tasks import Task, gather
 from raftkv.server.shards.transactions.allowances import Allowance, Allowances
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
+from raftkv.server.shards.transactions.exploration import Findings
 from raftkv.server.shards.transactions.messages import (
     CALL_S,
     SUBMIT,
@@ -53,7 +56,7 @@ from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.view import ClusterView
 from raftkv.store.slots import key_slot
 from raftkv.util.callbacks import ignore
-from raftkv.versions import TRANSACTION_SUMS
+from raftkv.versions import OPEN_ROUNDS, TRANSACTION_SUMS
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
@@ -68,6 +71,10 @@ _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcom
 _BUSY: Final = (
     "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
     "STATUS lists the open moves and the transactions in doubt"
+)
+_TOO_MANY_ROUNDS: Final = (
+    "the script was stopped at script_time_limit_s, because it needed too many rounds between shards; nothing was done. "
+    "Do less in one call, or " + HASH_TAG_ADVICE.replace("them", "its keys")
 )
 _RESERVED: Final = (
     "other transactions kept the free memory of shard {} reserved until request_timeout_ms had passed; nothing was done, "
@@ -113,6 +120,13 @@ class _Timeouts:
     is_unanswered: bool = False
     """Whether an order has timed out."""
     script_s_max: float = 0.0
+    run_s: float = 0.0
+    """The longest that this node has taken to run the commands once."""
+
+    def on_run(self, took_s: float) -> None:
+        """Allow for slow scripts. The shards may have given up on this attempt, but will wait for the next."""
+        self.deadline += 2 * max(took_s - self.run_s, 0)
+        self.run_s = max(self.run_s, took_s)
 
     def on_unanswered(self, transaction: Transaction) -> None:
         """Allow for a script that keeps its shard from answering. Doing so from the start would slow every failover."""
@@ -136,6 +150,8 @@ class _Attempt:
     """What the timeouts allow for its size."""
     hints: dict[int, int]
     """The owners that redirects have named to any attempt at the transaction, by slot."""
+    findings: Findings
+    began: float
     decider: int = 0
     locked: list[int] = field(default_factory=list)
     """The shards that may hold locks, for as long as the attempt may be aborted."""
@@ -197,6 +213,7 @@ class TransactionCoordinator:
         retries = Retries(PAUSES_S, clock.monotonic, clock.monotonic() + transaction.timeout_s + 2 * extra_s)
         timeouts = _Timeouts(clock.monotonic(), retries.deadline)
         hints: dict[int, int] = {}
+        findings = Findings(transaction.has_left_slots)
         is_lookup = transaction.once is not None and not transaction.commands
         refusal: RaftKVError | None = _ChangedError("") if is_lookup else None
         may_read, is_cramped = True, False
@@ -211,9 +228,8 @@ class TransactionCoordinator:
                     if transaction.session is None and transaction.once is None:
                         return _reply_for(transaction, refusal)
             transfer_s = min(allowance.size / BYTES_PER_S, TRANSFER_S_MAX) if allowance.is_large else 0
-            attempt = self._begin(
-                transaction, timeouts, extra_s + transfer_s + timeouts.script_s(clock.monotonic()), hints
-            )
+            slow_s = extra_s + transfer_s + timeouts.script_s(clock.monotonic()) + timeouts.run_s
+            attempt = self._begin(transaction, timeouts, slow_s, hints, findings)
             attempt.allowance, attempt.may_read, is_cramped = allowance.size, may_read, False
             try:
                 return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
@@ -229,6 +245,9 @@ class TransactionCoordinator:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
+                if error.message.endswith(NEEDS_OTHER_SLOTS) and not findings.has_left_slots:
+                    findings.has_left_slots = True
+                    continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 if transaction.session is None and transaction.once is None:
                     return _reply_for(transaction, refusal)
@@ -245,15 +264,15 @@ class TransactionCoordinator:
         return aborted_error(transaction.commands, machine.keyspace, machine.cluster_version)
 
     # ------------------------------------------------------------ attempts
-    def _begin(self, transaction: Transaction, timeouts: _Timeouts, extra_s: float, hints: dict[int, int]) -> _Attempt:
-        origin = self._origin
+    def _begin(
+        self, transaction: Transaction, timeouts: _Timeouts, extra_s: float, hints: dict[int, int], findings: Findings
+    ) -> _Attempt:
+        origin, now = self._origin, self._replica.clock.monotonic()
         origin.last += 1
         origin.open[origin.last] = None
         self._learn_time(self._replica.machine.stamp_ms)
-        started_ms = int(1000 * self._replica.clock.monotonic()) + self._offset_ms
-        return _Attempt(
-            transaction, origin, TransactionId(origin.name, origin.last, started_ms), timeouts, extra_s, hints
-        )
+        name = TransactionId(origin.name, origin.last, int(1000 * now) + self._offset_ms)
+        return _Attempt(transaction, origin, name, timeouts, extra_s, hints, findings, now)
 
     def _learn_time(self, time_ms: int) -> None:
         if time_ms:
@@ -282,11 +301,14 @@ class TransactionCoordinator:
         listed = self._view.directory.shard(hints[slot]) if slot in hints else None
         return self._view.owner(slot) if listed is None or listed.state == "retired" else listed.number
 
-    def _plan(self, transaction: Transaction, hints: dict[int, int]) -> TransactionPlan:
+    def _plan(self, attempt: _Attempt) -> TransactionPlan:
+        transaction, hints = attempt.transaction, attempt.hints
         owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
         home = watches[-1].shard if watches else self._replica.state.number or 0
         shards = [shard.number for shard in self._view.directory.live_shards]
-        return TransactionPlan(transaction, owner, shards, home, self._replica.machine)
+        is_old = any(version and version not in OPEN_ROUNDS for version in map(self._view.cluster_version, shards))
+        findings, seed = None if is_old else attempt.findings, xxh3_64_intdigest(encode_msgpack(attempt.id))
+        return TransactionPlan(transaction, owner, shards, home, self._replica.machine, findings, seed)
 
     def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
         """Return the shard that knows the client's request, if it has one."""
@@ -296,7 +318,7 @@ class TransactionCoordinator:
 
     async def _attempt(self, attempt: _Attempt) -> bytes:
         transaction = attempt.transaction
-        plan = self._plan(transaction, attempt.hints)
+        plan = self._plan(attempt)
         parts = _with_watches(plan.parts, transaction)
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
@@ -306,35 +328,49 @@ class TransactionCoordinator:
             attempt.id = marked(attempt.id)
         else:
             attempt.allowance = 0  # earlier releases know none
-        if attempt.may_read and plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
+        if attempt.may_read and plan.only_reads and fixed is None and plan.is_final and not transaction.watches:
             attempt.read = {}
-        values, at_ms, revision = {}, 0, 0
+        answers: dict[int, Answer] = {}
         # A decider that is already down must not leave all keys of the other shards in doubt.
-        prepares_all = bool(plan.queries) or (plan.locks_everything and len(parts) > 1)
+        prepares_all = not plan.is_final or (plan.locks_everything and len(parts) > 1)
         for shard in sorted(parts):
             if prepares_all or shard != decider or shard != max(parts):
-                answer = await self._prepare(attempt, shard, parts[shard], plan.queries.get(shard, b""))
-                values[shard], at_ms = answer.values, max(at_ms, answer.outcome.time_ms)
-                revision = max(revision, answer.revision)
-        if plan.queries:
-            if plan.may_miss_code(revision):
+                answers[shard] = await self._prepare(attempt, plan, shard, parts[shard])
+        if not plan.is_final:
+            if plan.may_miss_code(max(answer.revision for answer in answers.values())):
                 await self._replica.barrier()
-            plan.complete({shard: values.pop(shard) for shard in plan.queries}, at_ms)
-            attempt.used.clear()
-            if 0 < attempt.allowance < max(plan.result_bytes // 2, len(plan.layout())):
-                raise _LargeError("")
+            await self._compute(attempt, plan, answers)
             parts = _with_watches(plan.parts, transaction)
-            steps = (self._prepare(attempt, shard, parts[shard], at_ms=at_ms) for shard in parts if shard != decider)
-            for result in await gather(self._replica.call_later, steps):
-                if isinstance(result, RaftKVError):
-                    raise result
-        else:
-            at_ms = 0
-        if 0 < attempt.allowance < sum(attempt.used.values()):  # the second round asks all shards at once
+            await self._prepare_all(attempt, plan, {shard: part for shard, part in parts.items() if shard != decider})
+        if 0 < attempt.allowance < sum(attempt.used.values()):  # the final round asks all shards at once
             raise _LargeError("")
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
-        return await self._decide(attempt, own, others, plan.layout(), at_ms)
+        return await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
+
+    async def _compute(self, attempt: _Attempt, plan: TransactionPlan, answers: dict[int, Answer]) -> None:
+        """Run the commands here, with as many open rounds as they need, until the plan has its final parts."""
+        clock = self._replica.clock
+        while True:
+            started = clock.monotonic()
+            plan.complete(answers)
+            attempt.timeouts.on_run(clock.monotonic() - started)
+            attempt.used.clear()
+            if 0 < attempt.allowance < max(plan.result_bytes // 2, plan.value_bytes, len(plan.layout())):
+                raise _LargeError("")
+            if plan.is_final:
+                return
+            if clock.monotonic() > attempt.began + (
+                attempt.transaction.script_limit_s or attempt.transaction.timeout_s
+            ):
+                raise LimitError(_TOO_MANY_ROUNDS)
+            try:
+                answers = await self._prepare_all(attempt, plan, plan.parts)
+            except RaftKVError as error:
+                if error.code in _TRANSIENT or not attempt.findings.may_guess:
+                    raise
+                attempt.findings.may_guess = False
+                raise _RetryError(_BUSY) from None
 
     async def _refuse(self, attempt: _Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
@@ -343,27 +379,41 @@ class TransactionCoordinator:
         return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0)
 
     # ------------------------------------------------------------ phase one
-    async def _prepare(self, attempt: _Attempt, shard: int, part: Part, query: bytes = b"", at_ms: int = 0) -> Answer:
-        transaction = attempt.transaction
+    async def _prepare_all(self, attempt: _Attempt, plan: TransactionPlan, parts: dict[int, Part]) -> dict[int, Answer]:
+        """Send a later round, whose shards are asked at once."""
+        steps = (self._prepare(attempt, plan, shard, part) for shard, part in parts.items())
+        answers = {}
+        for shard, result in zip(parts, await gather(self._replica.call_later, steps), strict=True):
+            if isinstance(result, RaftKVError):
+                raise result
+            answers[shard] = result
+        return answers
+
+    async def _prepare(self, attempt: _Attempt, plan: TransactionPlan, shard: int, part: Part) -> Answer:
+        transaction, is_open = attempt.transaction, plan.is_open and not plan.is_final
+        if is_open and not self._view.cluster_version(shard):
+            self._gossip.refresh(shard)
+            raise _RetryError(f"this node has not heard from shard {shard}; nothing was done")
+        held_s = self._replica.clock.monotonic() - attempt.began if plan.at_ms else 0
         order = orders.Prepare(
             attempt.id,
             attempt.origin.finished_below,
             part,
             transaction.proto,
             attempt.decider,
-            PATIENCE_MS + int(3000 * attempt.extra_s),
-            2 if at_ms else 1,
-            at_ms,
+            PATIENCE_MS + int(3000 * attempt.extra_s + 1000 * held_s),
+            orders.OPEN if is_open else 2 if plan.at_ms else 1,
+            plan.at_ms,
             self._view.directory.revision,
         )
-        if shard not in attempt.locked:
+        if is_first := shard not in attempt.locked:
             attempt.locked.append(shard)
-        submission = Submission(order, query, transaction.caller, attempt.read is not None)
+        submission = Submission(order, plan.queries.get(shard, b""), transaction.caller, attempt.read is not None)
         try:
             answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
             raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
-        if answer.outcome.state in {"locked", "full"} and not at_ms:
+        if answer.outcome.state in {"locked", "full"} and is_first and shard in attempt.locked:
             attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
             raise self._setback(attempt, shard, answer.outcome)

@@ -3,17 +3,18 @@
 A write whose keys are on one shard is its own effect: the shard has the same values and runs it at the same time, so it
 does the same. Hooks and subscribers then see the usual command, and a large value is not sent back. The effect of any
 other write, and of one that has drawn random numbers, is the new contents of the keys that it has changed.
+
+A command on a value that has no copy goes into its shard's part as it is, and its reply comes from the shard's trial of
+that part (:mod:`.exploration`).
 """
 
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Iterable
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, cast
-
-from xxhash import xxh3_64_intdigest
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.events import default_event, emits
@@ -21,21 +22,31 @@ from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import HASH_TAG_ADVICE
+from raftkv.commands.sorting import SORTS, pattern_keys
 from raftkv.commands.traits import KeyRef, Write
+from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError, RefusedError
 from raftkv.machine.effects import Cause
 from raftkv.machine.transactions import discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds
-from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
-from raftkv.server.shards.transactions.gathering import check_computable, used_keys
+from raftkv.server.shards.transactions.exploration import Run
+from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.replies import Merged, Source, Step
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
 from raftkv.server.shards.transactions.splitting import Split
-from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX, load_values
+from raftkv.server.shards.transactions.values import (
+    VALUE_BYTES_MAX,
+    Detail,
+    Need,
+    Value,
+    load_values,
+    part_query,
+    stand_in,
+)
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.writer import payload
 from raftkv.store.scratch import ScratchKeyspace
@@ -55,25 +66,34 @@ class _CountingContext(Context):
     """Counts the uses of the random generator, whose draws a shard would not repeat."""
 
     draws: int = 0
-    make_seed: Callable[[], int] = int
 
     @property
     def rng(self) -> Random:
         self.draws += 1
         if self._rng is None:
-            self._rng = Random(self.make_seed())  # noqa: S311 -- protects no secret
+            self._rng = Random(self.seed)  # noqa: S311 -- protects no secret
         return self._rng
 
 
-def _scratch_like(real: Keyspace, now_ms: int) -> ScratchKeyspace:
+def _scratch_like(real: Keyspace, now_ms: int, time_us: int) -> ScratchKeyspace:
     """Return an empty keyspace that knows the scripts and functions of ``real``, and cannot change them."""
     scratch = ScratchKeyspace(len(real.databases), now_ms)
     scratch.snapshot_version, scratch.cluster_version = real.snapshot_version, real.cluster_version
     library = scratch.library
     library.scripts = cast("dict[bytes, bytes]", ChainMap({}, real.library.scripts))
     library.functions, library.runtimes = real.library.functions, real.library.runtimes
-    library.time_us = real.library.time_us
+    library.time_us = time_us
     return scratch
+
+
+class Inputs(NamedTuple):
+    """What commands depend on besides the values. Runs with the same inputs take the same branches."""
+
+    now_ms: int
+    time_us: int
+    """The last time that any script has been given."""
+    seed: int
+    proto: int
 
 
 class Evaluation:
@@ -82,11 +102,14 @@ class Evaluation:
     refusal = None
 
     def __init__(
-        self, machine: StateMachine, resolver: Resolver, builder: PartsBuilder, now_ms: int, proto: int
+        self, machine: StateMachine, resolver: Resolver, builder: PartsBuilder, inputs: Inputs, run: Run | None
     ) -> None:
-        self._resolver, self._builder, self._proto = resolver, builder, proto
-        self._scratch = _scratch_like(machine.keyspace, now_ms)
-        self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, on_denied=machine.refused)
+        """Without ``run``, all values that the commands may use must be loaded."""
+        self._resolver, self._builder, self._proto, self._run = resolver, builder, inputs.proto, run
+        self._scratch = _scratch_like(machine.keyspace, inputs.now_ms, inputs.time_us)
+        self._eventual, self._report_denial = machine.shards.directory.eventual, machine.refused
+        self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, seed=inputs.seed)
+        self._ctx.on_denied = self._on_denied
         self._ctx.publish, self._ctx.watchdog = self._publish, machine.local_watchdog
         self._ctx.memory = new_budget(Context(machine.keyspace, growth=machine.runner.growth))
         self._changed: dict[KeyRef, None] = {}
@@ -98,20 +121,14 @@ class Evaluation:
         self._failure: UnsupportedError | None = None
         """Refuses the transaction once the running script has ended, even if the script has caught the error."""
 
-    def load(self, answers: Sequence[bytes], databases: Collection[int], commands: Sequence[Argv]) -> None:
-        """Fill the keyspace with the shards' answers. ``commands`` only vary the random numbers."""
-        ctx = self._ctx
-        load_values(ctx, answers)
-        inputs = ctx.now_ms, ctx.index, answers, commands
-        ctx.make_seed = lambda: xxh3_64_intdigest(encode_msgpack(inputs))
-        for number in databases:
-            self._scratch[number].on_change = partial(self._note_change, number)
+    def load(self, values: Iterable[Value]) -> None:
+        """Fill the keyspace with the shards' answers."""
+        load_values(self._ctx, values)
 
     def close(self) -> None:
         """Free the values and effects, because this object is part of reference cycles."""
         self._scratch.drop_values()
-        self._ctx.make_seed = int
-        del self._builder
+        del self._builder, self._run
 
     def run(self, call: Call) -> Step:
         """Run a command of the transaction, add its effects to the parts, and return its reply.
@@ -123,6 +140,9 @@ class Evaluation:
         if call.is_script:
             reply = self._run_script(call)
         else:
+            if self._run is not None:
+                self._note_keys(self._run, call)
+                self._bring_values(self._run, call)
             reply, split = self._execute(call)
             if split is not None:
                 step = self._builder.add_split(call.database, split, writes=True, all_or_nothing=True)
@@ -135,6 +155,17 @@ class Evaluation:
             self._charge(RESULT_BYTES_MAX + 1)
         self._charge(len(encoded := encode(reply, self._proto)))
         return Merged(self._effects, writes=True, computed=encoded) if self._effects else encoded
+
+    def can_run(self, call: Call) -> bool:
+        """Return whether a write of the transaction can run here with the values that are here anyway."""
+        assert self._run is not None
+        assert call.command is not None
+        run, used = self._run, used_keys(call, self._scratch)
+        is_plain = call.command.group not in UNLOCKED_GROUPS and not call.command.reads_any_key(call.argv)
+        if is_plain and all(run.is_read(key_ref) and not run.is_remote(key_ref) for key_ref, _ in used):
+            return True
+        run.note_remote_write(used)
+        return False
 
     # ------------------------------------------------------------ scripts
     def _run_script(self, call: Call) -> Reply:
@@ -152,34 +183,54 @@ class Evaluation:
             if self._failure is not None:
                 return self._failure
             call = self._resolver.resolve(context.db_index, argv)
-            self._check_declared(call)
-            reply, split = self._execute(call)
-            if split is not None and (self._changed or call.spans_shards):
-                for shard, piece in split.pieces:
-                    self._add_effect(shard, call.database, piece, None if split is call.split else Cause(argv[0]))
+            reply = self._run_for_script(call)
         except UnsupportedError as error:
             reply = self._failure = error.with_traceback(None)
         except CommandError as error:
             reply = error.with_traceback(None)
         return reply
 
-    def _check_declared(self, call: Call) -> None:
+    def _run_for_script(self, call: Call) -> Reply:
         assert call.command is not None
-        check_computable(call)
+        run = self._run
         if not call.keys and call.command.key_finder is None and call.command.name != "HELP":
             raise UnsupportedError(
                 f"a script that runs across shards cannot call {call.command.full_name}, which names no key; nothing "
                 "was done. Send the command on its own"
             )
+        if run is None:
+            self._check_declared(call)
+        else:
+            self._note_keys(run, call)
+            if call.split is not None and len(call.split.pieces) == 1 and self._needs_shard(run, call):
+                return self._ask_shard(run, call)
+            self._bring_values(run, call)
+        reply, split = self._execute(call)
+        if split is None or not (self._changed or call.spans_shards):
+            return reply
+        is_pop = call.spans_shards and SHORTCUTS[call.command.name].shards_reply
+        if run is not None and is_pop and any(run.is_remote((call.database, key)) for key in call.keys):
+            ((_, piece),) = split.pieces  # a stand-in lacks the elements
+            return self._ask_shard(run, self._resolver.resolve(call.database, piece), guess=reply)
+        for shard, piece in split.pieces:
+            self._add_effect(shard, call.database, piece, None if split is call.split else Cause(call.argv[0]))
+        return reply
+
+    def _check_declared(self, call: Call) -> None:
+        check_computable(call)
         for (database, key), _ in used_keys(call, self._scratch):
             if (database, key) not in self._declared:
                 raise UnsupportedError(
-                    f"a script that runs across shards can use only its declared keys, and not '{printable_arg(key)}' "
-                    f"in database {database}; nothing was done. Pass every key in KEYS, or {HASH_TAG_ADVICE}"
+                    f"below cluster version 11, a script that runs across shards can use only its declared keys, and not "
+                    f"'{printable_arg(key)}' in database {database}; nothing was done. Pass every key in KEYS, or "
+                    "upgrade all shards"
                 )
 
     def _publish(self, name: bytes, channel: bytes, message: bytes) -> None:
         try:
+            if self._run is not None and name != b"PUBLISH":  # locking the channel brings its shard in
+                self._run.next_call()
+                self._run.use((self._ctx.db_index, channel))
             shard = self._builder.highest_shard if name == b"PUBLISH" else self._resolver.shard_of(channel)
             if not self._builder.has_part(shard):
                 raise UnsupportedError(
@@ -190,6 +241,73 @@ class Evaluation:
         except UnsupportedError as error:
             self._failure = self._failure or error
             raise
+
+    def _on_denied(self, *refusal: Any) -> None:
+        if self._report_denial is not None and (self._run is None or self._run.is_first_time()):
+            self._report_denial(*refusal)
+
+    # ------------------------------------------------------------ values that are not here
+    def _note_keys(self, run: Run, call: Call) -> None:
+        run.next_call()
+        for key_ref, _ in used_keys(call, self._scratch):
+            if key_ref[0] in self._eventual:
+                raise UnsupportedError(
+                    "an eventual database cannot be used together with a linearizable one; nothing was done"
+                )
+            run.use(key_ref)
+
+    def _needs_shard(self, run: Run, call: Call) -> bool:
+        assert call.command is not None
+        if call.command.group in UNLOCKED_GROUPS:
+            return not call.command.write
+        if call.command.name in SORTS and not {b"BY", b"GET"}.isdisjoint(map(bytes.upper, call.argv[2:])):
+            return False
+        return any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch))
+
+    def _ask_shard(self, run: Run, call: Call, guess: Reply = None) -> Reply:
+        """Add a command to its shard's part, and return the reply that it has there."""
+        assert call.command is not None
+        shard, used = call.shards[0], used_keys(call, self._scratch)
+        self._add_effect(shard, call.database, call.argv)
+        packed = run.reply_to_last(shard, self._builder.commands_of(shard), [key_ref for key_ref, _ in used])
+        if call.command.write:
+            run.note_remote_write(used)
+        if packed is not None:
+            reply = unpack_reply(packed)
+        else:  # as if the value were empty
+            reply = guess or (None if call.command.group in UNLOCKED_GROUPS else self._reply_to(call.argv))
+        if not call.command.write or isinstance(reply, CommandError):
+            self._effects.pop()  # its error is the script's to handle
+        return reply
+
+    def _bring_values(self, run: Run, call: Call) -> None:
+        """Provide what a command needs in order to run here: stand-ins, or else copies. Raises UnsupportedError."""
+        assert call.command is not None
+        ctx, is_sort = self._ctx, call.command.name in SORTS
+        if not is_sort:
+            check_computable(call)
+        if any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch)):
+            needs = {ref: need for ref, need in needs_of(call, self._scratch).items() if run.is_remote(ref)}
+            run.require_whole([ref for ref, need in needs.items() if need.detail in {Detail.WHOLE, Detail.GROUP}])
+            for need in needs.values():
+                self._create_stand_in(run, need)
+            ctx.db_index = call.database
+        if is_sort:
+            formed = [(call.database, key) for key in pattern_keys(ctx, call.argv)]
+            for key_ref in formed:
+                run.use(key_ref)
+            run.require_whole(formed)
+
+    def _create_stand_in(self, run: Run, need: Need) -> None:
+        def ask(argv: Argv) -> Reply:
+            return self._ask_shard(run, self._resolver.resolve(need.database, argv))
+
+        self._ctx.db_index = need.database
+        type_name = ask([b"TYPE", need.key])
+        part = None if (query := part_query(need)) is None else ask(query)
+        self._reply_to([b"DEL", need.key])
+        if type_name != "none":
+            self._reply_to(stand_in(need, type_name, part))
 
     # ------------------------------------------------------------ effects
     def _reply_to(self, argv: Argv) -> Reply:
@@ -205,13 +323,16 @@ class Evaluation:
         """
         assert call.command is not None
         self._changed.clear()
+        for (database, _), _ in used_keys(call, self._scratch) if call.command.write else ():
+            if (db := self._scratch[database]).on_change is None:
+                db.on_change = partial(self._note_change, database)
         draws = self._ctx.draws
         reply = self._reply_to(call.argv)
         if isinstance(reply, RefusedError) and not self._ctx.in_script:
             raise discarded(reply)
         if not call.command.write:
             return reply, None
-        if call.split is not None and self._ctx.draws == draws:
+        if call.split is not None and self._ctx.draws == draws and not call.command.reads_any_key(call.argv):
             return reply, call.split
         if (shortcut := SHORTCUTS.get(call.command.name)) is not None and not isinstance(reply, CommandError):
             return reply, shortcut.effects(call, reply)

@@ -38,6 +38,36 @@ def used_keys(call: Call, keyspace: Keyspace) -> list[tuple[KeyRef, str]]:
     return used
 
 
+def needs_of(call: Call, keyspace: Keyspace) -> dict[KeyRef, Need]:
+    """Return how much of each value the coordinator needs in order to run a call."""
+    command = call.command
+    assert command is not None
+    used = used_keys(call, keyspace)
+    if call.spans_shards and (shortcut := SHORTCUTS.get(command.name)) is not None:
+        details = shortcut.details(call)
+    else:
+        ignored = {"OW", "RM"} if command.ignores_values(call.unwrapped) else {"OW"}
+        if command.name in {"EXISTS", "TOUCH"}:
+            ignored.add("RO")
+        details = [(Detail.EXISTENCE if mode in ignored else Detail.WHOLE, b"") for _, mode in used]
+        if command.name == "SINTERSTORE":  # Redis declares its destination RW
+            details[0] = Detail.EXISTENCE, b""
+    needs: dict[KeyRef, Need] = {}
+    for (key_ref, _), detail in zip(used, details, strict=True):
+        need = Need(*key_ref, *detail)
+        needs[key_ref] = need if needs.get(key_ref, need) == need else Need(*key_ref)
+    return needs
+
+
+def check_may_precede(call: Call) -> None:
+    """Raise UnsupportedError for a write that changes more than the keys that it names."""
+    if call.command is not None and call.command.write and not call.keys and call.shards:
+        raise UnsupportedError(
+            f"{call.command.name} cannot precede a command that needs values from several shards in one "
+            "transaction; nothing was done. Send it on its own"
+        )
+
+
 class Gathering:
     """The values that one transaction brings together. The constructor raises UnsupportedError."""
 
@@ -60,31 +90,16 @@ class Gathering:
             return False
         if call.is_script:  # it may use any key in the slots of its keys, or choose a slot if it has none
             return not call.keys or not self._slots.isdisjoint(map(key_slot, call.keys))
-        if not call.keys and call.shards:
-            raise UnsupportedError(
-                f"{call.command.name} cannot precede a command that needs values from several shards in one "
-                "transaction; nothing was done. Send it on its own"
-            )
+        check_may_precede(call)
         return any(mode != "RO" and key_ref in self.needs for key_ref, mode in used_keys(call, self._keyspace))
 
     def _add(self, call: Call) -> None:
-        command = call.command
-        assert command is not None
-        used = used_keys(call, self._keyspace)
-        if call.spans_shards and (shortcut := SHORTCUTS.get(command.name)) is not None:
-            details = shortcut.details(call)
-        else:
-            ignored = {"OW", "RM"} if command.ignores_values(call.unwrapped) else {"OW"}
-            details = [(Detail.EXISTENCE if mode in ignored else Detail.WHOLE, b"") for _, mode in used]
-            if command.name == "SINTERSTORE":  # Redis declares its destination RW
-                details[0] = Detail.EXISTENCE, b""
-        own: dict[KeyRef, Need] = {}
-        for (key_ref, mode), detail in zip(used, details, strict=True):
-            need = Need(*key_ref, *detail)
-            own[key_ref] = need if own.get(key_ref, need) == need else Need(*key_ref)
-            self._slots.add(key_slot(need.key))
-            if command.write and mode != "RO":
-                self.written.add(need.key)
+        assert call.command is not None
+        for (_, key), mode in used_keys(call, self._keyspace):
+            self._slots.add(key_slot(key))
+            if call.command.write and mode != "RO":
+                self.written.add(key)
+        own = needs_of(call, self._keyspace)
         for key_ref, need in own.items():  # a stand-in is good for one command, unless none looks into it
             later = self.needs.get(key_ref)
             suffices = later is None or need.detail is later.detail is Detail.EXISTENCE

@@ -6,8 +6,9 @@ the log, and a busy key could starve some of them.
 
 from __future__ import annotations
 
+import math
 from bisect import insort
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -41,6 +42,8 @@ class _Entry:
     """Its place in the queue."""
     granted: Done | None = None
     """Set while it waits."""
+    holder: Hashable = None
+    """The transaction, if it already has locks."""
 
     def excludes(self, other: _Entry) -> bool:
         is_alike = self.purpose is other.purpose and self.purpose is not Purpose.LOCK
@@ -70,17 +73,20 @@ class LockQueue:
             raise BusyError("a transaction across shards has locked the keys; RAFT.SHARDS STATUS lists those in doubt")
         return release
 
-    async def acquire(self, claim: Claim, purpose: Purpose, timeout_s: float, waited_s: float = 0.0) -> Release | None:
+    async def acquire(
+        self, claim: Claim, purpose: Purpose, timeout_s: float, waited_s: float = 0.0, holder: Hashable = None
+    ) -> Release | None:
         """Wait for a claim. Return the function that gives it up, which may be called twice, or None if it stays taken.
-        A transaction that has ``waited_s`` in earlier attempts, or on other shards, keeps its place.
+        A transaction that has ``waited_s`` in earlier attempts, or on other shards, keeps its place. A ``holder``, which
+        adds to its locks, comes before all that may be waiting for those.
         """
-        entry = _Entry(claim, purpose)
+        entry = _Entry(claim, purpose, holder=holder)
         if not self._waiting and self._is_free(entry):
             self._granted[entry] = None
             return partial(self._remove, entry)
         if purpose is not Purpose.TURN and any(map(claim.conflicts_with, self._in_doubt())):
             return None  # it may hold locks on other shards
-        entry.since = self._replica.clock.monotonic() - waited_s
+        entry.since = self._replica.clock.monotonic() - (waited_s if holder is None else math.inf)
         if purpose is Purpose.TURN:  # or it would wait as long as a transaction, however many are queued
             entry.since = next((other.since for other in self._waiting if other.excludes(entry)), entry.since)
         try:
@@ -91,7 +97,7 @@ class LockQueue:
         return partial(self._remove, entry) if is_granted else None
 
     def _is_free(self, entry: _Entry) -> bool:
-        if self._locks.by_slot and next(self._locks.blockers(entry.claim), None) is not None:
+        if self._locks.by_slot and any(holder != entry.holder for holder in self._locks.blockers(entry.claim)):
             return False
         return not any(map(entry.excludes, self._granted))
 

@@ -15,6 +15,10 @@ from raftkv.server.shards.transactions.request import Caller
 
 QUEUE_S: Final = 0.4
 """How long a leader lets an order wait for locks, before it answers that they are taken."""
+MORE_LOCKS_S: Final = (0.02, 0.6)
+"""The range of that wait for a transaction that adds to its locks, and so may be part of a deadlock. Within it, the wait
+equals the transaction's age, so that the younger one gives way.
+"""
 CALL_S: Final = 1.0
 """The timeout of a small order, after which another member is asked."""
 

@@ -14,7 +14,7 @@ from raftkv.machine.batch import WATCH, Group
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
-from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, transaction_group
+from raftkv.machine.shards.transaction_orders import Outcome, Part, TransactionId, transaction_group
 from raftkv.machine.shards.transactions import NoRoomError, claim_of_part
 from raftkv.machine.stepper import quarantined_error
 from raftkv.protocol.decoder import ReplyParser
@@ -26,6 +26,7 @@ from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import gather
 from raftkv.server.shards.transactions.lock_queue import LockQueue, Purpose
 from raftkv.server.shards.transactions.messages import (
+    MORE_LOCKS_S,
     QUEUE_S,
     SUBMIT,
     WATCH_KEYS,
@@ -82,7 +83,9 @@ class Participant:
             return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log
         check_size = partial(self._check_size, submission.allowance)
         allowance = 0 if submission.may_read else submission.allowance  # with one, every replica tries the part
-        if order.id in machine.transactions.prepared:  # it has its locks already
+        if isinstance(order, orders.Prepare) and order.round == orders.OPEN and order.at_ms and order.part.keys:
+            outcome = await self._lock_more(order, allowance, submission.waited_ms / 1000)
+        elif order.id in machine.transactions.prepared:  # it has its locks already
             outcome = await self._commit(order, allowance)
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
@@ -106,6 +109,17 @@ class Participant:
             else Answer(outcome)
         )
 
+    async def _lock_more(self, order: orders.Prepare, allowance: int, waited_s: float) -> Outcome:
+        part, (least_s, most_s) = order.part, MORE_LOCKS_S
+        claim = claim_of_part(self._replica.machine.keyspace, Part(part.database, keys=part.keys, writes=part.writes))
+        release = await self.queue.acquire(claim, Purpose.LOCK, min(max(waited_s, least_s), most_s), holder=order.id)
+        if release is None:
+            return Outcome("locked")
+        try:
+            return await self._commit(order, allowance)
+        finally:
+            release()
+
     async def _answer_prepared(self, submission: Submission, transaction: TransactionId, outcome: Outcome) -> Answer:
         machine, check_size = self._replica.machine, partial(self._check_size, submission.allowance)
         if submission.may_read:
@@ -113,7 +127,7 @@ class Participant:
             return Answer(Outcome("unread") if replies is None and submission.allowance else outcome, replies=replies)
         if submission.query:
             answer = await self._read(transaction, submission.query, outcome)
-            check_size(len(answer.values))
+            check_size(len(answer.values) + sum(map(len, outcome.replies or ())))
             return answer
         trial = machine.transactions.trials.get(transaction)
         return Answer(outcome, reply_bytes=0 if trial is None else trial.reply_bytes)
@@ -128,8 +142,8 @@ class Participant:
     async def _read(self, transaction: TransactionId, query: bytes, outcome: Outcome) -> Answer:
         """Read outside the log. While this replica has the locks, it has the values that they protect."""
         machine = self._replica.machine
-        if transaction not in machine.transactions.prepared:  # a deposed leader gets the result before it applies
-            await self._replica.barrier()
+        if transaction not in machine.transactions.prepared or machine.index < outcome.index:
+            await self._replica.barrier()  # a deposed leader gets the result before it applies
         if transaction not in machine.transactions.prepared or not machine.shards.is_valid:
             return Answer(Outcome("aborted"))
         return Answer(outcome, read_values(machine, query, outcome.time_ms), revision=machine.catalog.revision)

@@ -35,9 +35,13 @@ class PartsBuilder:
         """Return whether a shard takes part in the transaction."""
         return shard in self._commands
 
+    def commands_of(self, shard: int) -> list[Argv]:
+        """Return the commands of a shard's part so far."""
+        return self._commands[shard]
+
     def add(self, shard: int, database: int, argv: Argv, *, all_or_nothing: bool = False) -> Source:
         """Append a command to a shard's part, after a SELECT if it needs one."""
-        commands = self._commands[shard]
+        commands = self._commands.setdefault(shard, [])
         if database != self._selected.get(shard, self._database):
             self._selected[shard] = database
             commands.append([b"SELECT", b"%d" % database])

@@ -1,29 +1,35 @@
 """Decides what each shard does for a transaction, and how their replies become the client's.
 
 Most transactions take one round: each command goes to the shard of its keys, whole or split (:mod:`.splitting`).
-A command such as RENAME or a script may need values from several shards. The first round then only locks and reads
-(:mod:`.gathering`), the coordinator runs the command (:mod:`.evaluation`), and the second round commits its effects.
+A command such as RENAME may need values from several shards. The first round then only locks and reads
+(:mod:`.gathering`), the coordinator runs the command (:mod:`.evaluation`), and the final round commits its effects.
+A script finds its keys as it runs, which may take further rounds between those two (:mod:`.exploration`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
+from itertools import starmap
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from raftkv.commands.traits import KeyRef
+from raftkv.errors import CommandError
+from raftkv.machine.shards.transaction_orders import Part
 from raftkv.server.shards.transactions.calls import Call, Resolver
-from raftkv.server.shards.transactions.evaluation import Evaluation
-from raftkv.server.shards.transactions.gathering import Gathering
+from raftkv.server.shards.transactions.evaluation import Evaluation, Inputs
+from raftkv.server.shards.transactions.exploration import Exploration, Findings, Run, Tried
+from raftkv.server.shards.transactions.gathering import Gathering, check_may_precede, used_keys
+from raftkv.server.shards.transactions.messages import Answer
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.replies import Merged, Step, encode_layout
 from raftkv.server.shards.transactions.request import Transaction
-from raftkv.server.shards.transactions.values import Need, encode_query
+from raftkv.server.shards.transactions.values import Detail, Need, Value, decode_values, encode_query, within_limits
 
 if TYPE_CHECKING:
     from raftkv.machine.machine import StateMachine
-    from raftkv.machine.shards.transaction_orders import Part
 
 
 class TransactionPlan:
@@ -36,8 +42,11 @@ class TransactionPlan:
         shards: Sequence[int],
         home: int,
         machine: StateMachine,
+        findings: Findings | None = None,
+        seed: int = 0,
     ) -> None:
-        """``owner`` returns the shard of a slot, and ``machine`` is the coordinator's, which is only read.
+        """``owner`` returns the shard of a slot, and ``machine`` is the coordinator's, which is only read. ``findings``
+        is None while a shard is below cluster version 11, and scripts are then confined to their declared keys.
 
         Raises CommandError if the transaction cannot run across shards.
         """
@@ -50,32 +59,78 @@ class TransactionPlan:
         self.parts: dict[int, Part]
         """By shard, without watches. A transaction that needs no shard has an empty part on ``home``."""
         self.queries: dict[int, bytes] = {}
-        """By shard, the query for :func:`.values.read_values`. If there is any, the parts are only for locking."""
-        self.result_bytes = 0
-        """The size of the effects and replies that :meth:`complete` has computed."""
+        """By shard, the query for :func:`.values.read_values`."""
+        self.is_final = True
+        """Whether the parts are those that commit. Until then, each round's answers go to :meth:`complete`."""
+        self.at_ms = 0
+        """The time at which the commands run, once a round has been answered."""
+        self.result_bytes = self.value_bytes = 0
+        """The sizes of the effects and replies that :meth:`complete` has computed, and of the values that it keeps."""
         self.only_reads = all(call.command is not None and "readonly" in call.command.flags for call in calls)
         self.locks_everything = any(call.command and call.shards and not call.keys for call in calls)
-        builder = PartsBuilder(transaction.database, self._shards)
-        if any(call.spans_shards for call in calls):
-            self._gathering = Gathering(self._calls, machine.keyspace)
-            self._plan_first_round(builder, calls)
-        else:
+        self._seed, self._time_us = seed, 0
+        self._exploration: Exploration | None = None
+        self._computed: set[int] = set()
+        self._asked: dict[KeyRef, Need] = {}
+        self._is_stuck = False
+        spanning = [call for call in calls if call.spans_shards]
+        if findings is not None and (findings.has_left_slots or any(call.finds_keys for call in spanning)):
+            self._explore(findings)
+        elif not spanning:
+            builder = PartsBuilder(transaction.database, self._shards)
             self._steps = [_place(builder, call) for call in self._calls]
             self.parts = builder.parts()
+        else:
+            gathering = Gathering(self._calls, machine.keyspace)
+            if findings is not None and any(call.is_script for call in self._at(gathering.computed)):
+                self._explore(findings)
+            else:
+                self._computed = gathering.computed
+                placed = [call for call in calls if not call.spans_shards]
+                self._plan_first_round(placed, gathering.needs, gathering.written)
 
-    def _plan_first_round(self, builder: PartsBuilder, calls: list[Call]) -> None:
-        for call in calls:
-            if not call.spans_shards:
-                _place(builder, call)
+    @property
+    def is_open(self) -> bool:
+        """Whether any number of rounds may precede the final one (:mod:`.exploration`)."""
+        return self._exploration is not None
+
+    def _at(self, positions: Iterable[int]) -> list[Call]:
+        return [call for at in sorted(positions) if isinstance(call := self._calls[at], Call)]
+
+    def _explore(self, findings: Findings) -> None:
+        """Plan to run the scripts here, except those that follow all commands that must."""
+        calls = {at: call for at, call in enumerate(self._calls) if isinstance(call, Call)}
+        last = max(
+            (at for at, call in calls.items() if call.spans_shards or (findings.has_left_slots and call.is_script)),
+            default=0,
+        )
+        self._exploration = Exploration(findings)
+        self._computed = {at for at, call in calls.items() if at <= last and (call.spans_shards or call.is_script)}
+        for call in self._at(range(last)):
+            check_may_precede(call)
+        declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
+        needs = {key_ref: Need(*key_ref, Detail.IF_SMALL) for key_ref in declared} | findings.needs
+        written = () if self.only_reads else {key for _, key in needs}
+        self._plan_first_round(self._at(calls.keys() - self._computed), needs, written)
+
+    def _plan_first_round(self, placed: list[Call], needs: dict[KeyRef, Need], written: Collection[bytes]) -> None:
+        builder = PartsBuilder(self._transaction.database, self._shards)
+        for call in placed:
+            _place(builder, call)
         self.parts = builder.parts()
-        needs: dict[int, list[Need]] = {}
-        for need in self._gathering.needs.values():
-            needs.setdefault(self._resolver.shard_of(need.key), []).append(need)
-        for shard, wanted in needs.items():
-            keys = [*dict.fromkeys(need.key for need in wanted)]
-            writes = not self._gathering.written.isdisjoint(keys)
-            self.parts[shard] = replace(self.parts[shard], keys=keys, writes=writes)
-            self.queries[shard] = encode_query(wanted)
+        self._ask_for(needs, written)
+
+    def _ask_for(self, needs: dict[KeyRef, Need], written: Collection[bytes], locked: Collection[KeyRef] = ()) -> None:
+        """Add the locks and queries for ``needs`` to the next round."""
+        by_shard: dict[int, dict[KeyRef, Need]] = {}
+        for key_ref, need in needs.items():
+            by_shard.setdefault(self._resolver.shard_of(need.key), {})[key_ref] = need
+        self.is_final, self._asked, self._shards = False, needs, sorted({*self._shards, *by_shard})
+        self.queries = {shard: encode_query([*own.values()]) for shard, own in by_shard.items()}
+        for shard, own in by_shard.items():
+            keys = [*dict.fromkeys(key_ref[1] for key_ref in own if key_ref not in locked)]
+            part = self.parts.get(shard) or Part(self._transaction.database)
+            self.parts[shard] = replace(part, keys=keys, writes=any(key in written for key in keys))
 
     def may_miss_code(self, revision: int) -> bool:
         """Return whether the coordinator would run a stored script or function, and its replica may lag behind the
@@ -91,21 +146,64 @@ class TransactionPlan:
                 return True
         return False
 
-    def complete(self, values: Mapping[int, bytes], now_ms: int) -> None:
-        """Replace the parts by the final ones, which must run at ``now_ms``. ``values`` answers the queries.
+    def complete(self, answers: dict[int, Answer]) -> None:
+        """Take the answers to a round, and replace the parts by those of the next. Raises CommandError."""
+        values = decode_values(answer.values for shard, answer in answers.items() if shard in self.queries)
+        exploration, time_ms = self._exploration, max(answer.outcome.time_ms for answer in answers.values())
+        # Missing keys do not show that the clock lags behind their locks, and a key named after the time needs it to stop.
+        if time_ms > self.at_ms and (values or not self._is_stuck):
+            self.at_ms, self._time_us = time_ms, self._machine.keyspace.library.time_us
+        for shard, answer in answers.items():
+            if exploration is not None and (replies := answer.outcome.replies) is not None:
+                exploration.tried[shard] = Tried(self.parts[shard].commands, replies, answer.outcome.time_ms)
+        answers.clear()
+        builder = PartsBuilder(self._transaction.database, self._shards)
+        if exploration is None:
+            self._evaluate(
+                builder, within_limits({(item.database, item.key): item for item in values}, self._asked), None
+            )
+        else:
+            exploration.add(self._asked, values)
+            self.value_bytes = sum(len(value.packed) for value in exploration.values.values())
+            run = Run(exploration, self.at_ms)
+            try:
+                self._evaluate(builder, exploration.values, run)
+            except CommandError:
+                if not run.has_guessed:
+                    raise
+            exploration.findings.needs = run.used
+            if run.has_guessed:
+                self._plan_open_round(exploration, run, builder)
+                return
+            exploration.clear()
+        self.parts, self.queries, self.is_final = builder.parts(), {}, True
 
-        Raises CommandError.
-        """
-        transaction, gathering = self._transaction, self._gathering
-        builder = PartsBuilder(transaction.database, self._shards)
-        with closing(Evaluation(self._machine, self._resolver, builder, now_ms, transaction.proto)) as evaluation:
-            databases = {database for database, _ in gathering.needs}
-            evaluation.load([values[shard] for shard in self.queries], databases, transaction.commands)
-            self._steps = [
-                evaluation.run(call) if at in gathering.computed and isinstance(call, Call) else _place(builder, call)
-                for at, call in enumerate(self._calls)
-            ]
-        self.parts, self.result_bytes = builder.parts(), evaluation.result_bytes
+    def _evaluate(self, builder: PartsBuilder, values: Mapping[KeyRef, Value], run: Run | None) -> None:
+        inputs, last = (
+            Inputs(self.at_ms, self._time_us, self._seed, self._transaction.proto),
+            max(self._computed, default=0),
+        )
+        with closing(Evaluation(self._machine, self._resolver, builder, inputs, run)) as evaluation:
+            evaluation.load(values.values())
+
+            def step(at: int, call: Call | bytes) -> Step:
+                if isinstance(call, Call) and call.command is not None:
+                    is_earlier_write = run is not None and at < last and call.command.write and bool(call.keys)
+                    if at in self._computed or (is_earlier_write and evaluation.can_run(call)):
+                        return evaluation.run(call)
+                return _place(builder, call)
+
+            self._steps = [*starmap(step, enumerate(self._calls))]
+        self.result_bytes = evaluation.result_bytes
+
+    def _plan_open_round(self, exploration: Exploration, run: Run, builder: PartsBuilder) -> None:
+        self.parts = {
+            shard: replace(part, commands=commands, causes={})
+            for shard, part in builder.parts().items()
+            if (commands := run.to_try(shard, part.commands))
+        }
+        self._is_stuck = exploration.is_stuck(run) and exploration.needs.keys().isdisjoint(run.wanted)
+        self._ask_for(run.wanted, () if self.only_reads else {key for _, key in run.wanted}, exploration.needs)
 
     def layout(self) -> bytes:
         """Return how to build the reply from those of the final parts (:mod:`.replies`)."""

@@ -48,3 +48,5 @@ class Transaction(NamedTuple):
     """How much longer to wait for the reply once the transaction may have committed."""
     script_limit_s: float = 0.0
     """For how long a script can keep its shard from answering."""
+    has_left_slots: bool = False
+    """Whether a shard has already refused its script for a key outside the slots of the declared keys."""

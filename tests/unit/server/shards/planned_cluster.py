@@ -2,11 +2,15 @@
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.slots import data_command, slot_keys
+from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.transaction_orders import Outcome
 from raftkv.machine.transactions import ALL_OR_NOTHING
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.server.shards.transactions.exploration import Findings
+from raftkv.server.shards.transactions.messages import Answer
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.replies import assemble
 from raftkv.server.shards.transactions.request import Transaction
@@ -39,8 +43,10 @@ def writes(part):
 
 
 class PlannedCluster:
-    def __init__(self, owner=by_thirds, now_ms=1000):
-        self.owner, self.now_ms = owner, now_ms
+    def __init__(self, owner=by_thirds, now_ms=1000, *, is_old=False):
+        """``is_old`` stands for a cluster with a shard below cluster version 11."""
+        self.owner, self.now_ms, self.is_old = owner, now_ms, is_old
+        self.rounds = self.seed = 0
         self.machines = [StateMachine(digest_interval=0) for _ in SHARDS]
         self.plan = None
         self.fetched_bytes = 0
@@ -49,24 +55,65 @@ class PlannedCluster:
         for machine in self.machines:
             execute(machine, self.now_ms, 0, commands)
 
-    def transact(self, transaction, delay_ms=0):
-        """``delay_ms`` passes between the two rounds."""
-        plan = self.plan = TransactionPlan(transaction, self.owner, SHARDS, 0, self.machines[0])
-        values = {shard: read_values(self.machines[shard], query, self.now_ms) for shard, query in plan.queries.items()}
-        self.fetched_bytes = sum(map(len, values.values()))
-        self.now_ms += delay_ms
-        if plan.queries:
-            locked = plan.parts
-            plan.complete(values, self.now_ms)
+    def transact(self, transaction, delay_ms=0, *, has_left_slots=False):
+        """``delay_ms`` passes in each round that locks keys."""
+        findings = None if self.is_old else Findings(has_left_slots)
+        self.seed += 1
+        while True:
+            self.plan = TransactionPlan(transaction, self.owner, SHARDS, 0, self.machines[0], findings, self.seed)
+            if self.prepare(self.plan, findings, delay_ms):
+                return self.commit(self.plan, transaction)
+
+    def prepare(self, plan, findings, delay_ms):
+        """Run the rounds before the final one. Return False if a refusal calls for an attempt without guesses."""
+        locked, writers = {}, set()
+        self.rounds = self.fetched_bytes = 0
+        while not plan.is_final:
+            self.rounds += 1
+            assert self.rounds < 200
+            for shard, part in plan.parts.items():
+                locked.setdefault(shard, set()).update(part.keys, keys_in(part))
+                writers |= {shard} if part.writes or writes(part) else set()
+            try:
+                answers = {shard: self.answer(plan, shard, part, delay_ms) for shard, part in plan.parts.items()}
+            except CommandError:
+                if not plan.at_ms or not findings.may_guess:
+                    raise
+                findings.may_guess = False
+                return False
+            self.fetched_bytes += sum(len(answer.values) for answer in answers.values())
+            self.now_ms = max(self.now_ms, *(answer.outcome.time_ms for answer in answers.values()))
+            plan.complete(answers)
+        if self.rounds:
             assert plan.parts.keys() == locked.keys()
             for shard, part in plan.parts.items():
-                assert keys_in(part) <= {*locked[shard].keys, *keys_in(locked[shard])}
-                assert not writes(part) or locked[shard].writes or writes(locked[shard])
+                assert keys_in(part) <= locked[shard]
+                assert not writes(part) or shard in writers
+        return True
+
+    def answer(self, plan, shard, part, delay_ms):
+        machine, replies, values = self.machines[shard], None, b""
+        time_ms = self.now_ms + delay_ms if part.keys or not plan.at_ms else plan.at_ms
+        if plan.at_ms and part.commands:
+            savepoint = Savepoint(machine.keyspace)
+            results = self.execute_part(shard, part, time_ms)
+            savepoint.roll_back()
+            if isinstance(results, CommandError):
+                raise results
+            replies = [*map(pack_reply, results)]
+        if shard in plan.queries:
+            values = read_values(machine, plan.queries[shard], time_ms if plan.is_open else self.now_ms)
+        return Answer(Outcome("prepared", replies, time_ms), values)
+
+    def execute_part(self, shard, part, time_ms):
+        assert {self.owner(key_slot(key)) for key in keys_in(part)} <= {shard}
+        commands = [*part.commands, [ALL_OR_NOTHING]] if part.all_or_nothing else part.commands
+        return execute(self.machines[shard], time_ms, part.database, commands) if part.commands else []
+
+    def commit(self, plan, transaction):
         replies, savepoints = {}, [Savepoint(machine.keyspace) for machine in self.machines]
         for shard, part in plan.parts.items():
-            assert {self.owner(key_slot(key)) for key in keys_in(part)} <= {shard}
-            commands = [*part.commands, [ALL_OR_NOTHING]] if part.all_or_nothing else part.commands
-            results = execute(self.machines[shard], self.now_ms, part.database, commands) if commands else []
+            results = self.execute_part(shard, part, plan.at_ms or self.now_ms)
             if isinstance(results, CommandError):
                 for savepoint in savepoints:
                     savepoint.roll_back()
@@ -76,10 +123,12 @@ class PlannedCluster:
             savepoint.commit()
         return assemble(plan.layout(), replies)
 
-    def run(self, *lines, delay_ms=0, **fields):
+    def run(self, *lines, delay_ms=0, has_left_slots=False, **fields):
         """Run one command, or several as MULTI. Each is a line of text or a list of arguments."""
         commands = [words(line) if isinstance(line, str) else line for line in lines]
-        return self.transact(Transaction(0, commands, is_multi=len(lines) > 1, **fields), delay_ms)
+        return self.transact(
+            Transaction(0, commands, is_multi=len(lines) > 1, **fields), delay_ms, has_left_slots=has_left_slots
+        )
 
     def parts(self):
         """Return the commands of the last transaction by shard, as text."""

@@ -241,14 +241,19 @@ def test_a_read_only_script_cannot_write(cluster):
         ("redis.pcall('GET', '{a}x')", "Pass every key in KEYS"),
         ("redis.call('SELECT', 1) redis.pcall('GET', 'a')", "not 'a' in database 1"),
         ("redis.pcall('MOVE', 'a', 1)", "not 'a' in database 1"),
-        ("redis.pcall('DBSIZE')", "on its own"),
-        ("redis.pcall('FLUSHALL')", "on its own"),
         ("redis.pcall('SORT', 'a', 'BY', '{a}*')", "hash tag"),
         ("redis.pcall('SPUBLISH', 'c', 1)", "Use PUBLISH"),
     ],
 )
-def test_a_script_that_reaches_beyond_its_keys_does_nothing(cluster, code, remedy):
-    assert remedy in refusal(cluster, script(f"redis.call('SET', KEYS[2], 1) {code} return 1", "a", "b"))
+def test_beside_an_old_shard_a_script_that_reaches_beyond_its_keys_does_nothing(code, remedy):
+    call = script(f"redis.call('SET', KEYS[2], 1) {code} return 1", "a", "b")
+    assert remedy in refusal(PlannedCluster(is_old=True), call)
+    assert PlannedCluster().run(call) == b":1\r\n"
+
+
+@pytest.mark.parametrize("name", ["DBSIZE", "FLUSHALL"])
+def test_a_script_that_calls_a_command_without_keys_does_nothing(cluster, name):
+    assert "on its own" in refusal(cluster, script(f"redis.call('SET', KEYS[2], 1) redis.pcall('{name}')", "a", "b"))
 
 
 # ------------------------------------------------------------------ refusals and limits
@@ -259,11 +264,10 @@ def test_a_script_that_reaches_beyond_its_keys_does_nothing(cluster, code, remed
         (["GET a", "SCRIPT FLUSH"], "on its own"),
         (["GET a", "HISTORY.REVERT TIME 1 PREFIX a"], "on its own"),
         (["FLUSHDB", "RENAME a b"], "on its own"),
-        (["SORT a BY {a}* STORE b"], "hash tag"),
         (["HISTORY.AT TIME 1 SUNION a b"], "hash tag"),
         (["TS.CREATERULE a d AGGREGATION avg 10"], "hash tag"),
         (["XREAD STREAMS a b a 0 0 0"], "twice"),
-        (["EVAL \"redis.call('SET', '{a}x', 1)\" 1 a", "RENAME {a}x b"], "Pass every key in KEYS"),
+        (["FLUSHDB", "EVAL return 2 a b"], "on its own"),
     ],
 )
 def test_what_cannot_be_supported_is_refused_with_a_remedy(cluster, lines, remedy):
@@ -294,7 +298,7 @@ def test_a_document_counts_with_the_names_that_its_text_repeats(cluster):
     assert peak < VALUE_BYTES_MAX
     for key in b"a", b"b":
         cluster.run([b"JSON.SET", key, b"$", repeated_names(VALUE_BYTES_MAX // 2)])
-    assert "values to bring together" in refusal(cluster, script("return 1", "a", "b"))
+    assert "values to bring together" in refusal(cluster, script("redis.call('SUNION', unpack(KEYS))", "a", "b"))
     assert cluster.run("RENAME a b") == OK
 
 

@@ -13,10 +13,11 @@ from raftkv.commands.slots import data_command
 from raftkv.errors import CommandError
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode
+from raftkv.server.shards.transactions import exploration, values
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.store.slots import key_slot
 from tests.repetition import scaled, soak_after
-from tests.unit.server.shards.planned_cluster import SHARDS, PlannedCluster, execute
+from tests.unit.server.shards.planned_cluster import SHARDS, PlannedCluster, execute, keys_in
 
 pytestmark = pytest.mark.extended
 
@@ -37,11 +38,7 @@ WITH_KEYS = [
     and "internal" not in command.flags  # no client can send it, and the proxy sends it for one slot
     and (command.parent or command.name) not in NOT_COMPARABLE | REFUSED
 ]
-MULTI_KEY = [
-    command
-    for command in WITH_KEYS
-    if (command.key_finder or command.keys[0] != command.keys[1]) and command.name != "SORT_RO"
-]
+MULTI_KEY = [command for command in WITH_KEYS if (command.key_finder or command.keys[0] != command.keys[1])]
 REFUSED_BESIDE_INDEXES = {b"BLMPOP", b"BZMPOP"}
 """A script may call these only in a database without search indexes, which that of a coordinator is."""
 INDEX = b"FT.CREATE idx SCHEMA a NUMERIC".split()
@@ -54,7 +51,18 @@ while at <= #ARGV do
 end
 return replies
 """
-REFUSALS = ("needs more than the values of its keys", "cannot name a stream twice", "only its declared keys")
+FOLLOW = b"""
+local key, seen = ARGV[1], {}
+for step = 2, #ARGV do
+    local found = redis.pcall(ARGV[step], key)
+    seen[step - 1], key = found, type(found) == 'string' and found or key .. step
+    redis.pcall('RPUSH', key, ARGV[1], 'list')
+    redis.pcall('LMOVE', 'list', key, 'LEFT', 'RIGHT')
+end
+return seen
+"""
+"""Each key depends on the reply for the one before."""
+REFUSALS = ("needs more than the values of its keys", "cannot name a stream twice")
 
 
 class Comparison:
@@ -82,7 +90,11 @@ class Comparison:
     def script(self):
         calls = [self.call() for _ in range(self.rng.randint(1, 4))]
         calls = [argv for argv in calls if argv[0].upper() not in REFUSED_BESIDE_INDEXES]
+        if self.rng.random() < 0.2:
+            steps = self.rng.choices((b"LPOP", b"RPOP", b"GET", b"TYPE", b"LLEN"), k=5)
+            return [b"EVAL", FOLLOW, b"0", self.rng.choice((b"list", b"{t}list", b"string")), *steps]
         keys = [key for argv in calls for key in data_command(argv).keys_of(argv)] + [b"list", b"set"]
+        keys = self.rng.sample(keys, self.rng.choice((0, 1, len(keys))))
         arguments = [word for argv in calls for word in (b"%d" % len(argv), *argv)]
         return [b"EVAL", CALL_ALL, b"%d" % len(keys), *keys, *arguments]
 
@@ -90,12 +102,15 @@ class Comparison:
         draw = self.rng.random()
         if draw < 0.04:
             return [b"SELECT", self.rng.choice((b"0", b"0", b"1", b"99", b"x"))]
-        return self.script() if draw < 0.15 else self.call()
+        return self.script() if draw < 0.3 else self.call()
 
     def check(self, commands, *, is_multi=False):
         proto, delay_ms = self.rng.choice((2, 3)), self.rng.choice((0, 0, 0, 1, 20))
         try:
-            reply = self.cluster.transact(Transaction(0, commands, proto, is_multi), delay_ms)
+            has_script = any(argv[0] == b"EVAL" for argv in commands)
+            reply = self.cluster.transact(
+                Transaction(0, commands, proto, is_multi), delay_ms, has_left_slots=has_script
+            )
         except CommandError as error:
             if error.code == "EXECABORT":
                 assert execute(self.single, self.cluster.now_ms, 0, commands).code == "EXECABORT", commands
@@ -105,6 +120,7 @@ class Comparison:
         expected = execute(self.single, self.cluster.now_ms, 0, commands)
         assert reply == encode(expected if is_multi else expected[0], proto), commands
         used = {key_slot(word) for argv in commands for word in argv}
+        used |= {key_slot(key) for part in self.cluster.plan.parts.values() for key in keys_in(part)}
         self.slots |= used
         self.check_data(used, commands)
         if len(self.cluster.plan.parts) > 1 and not reply.startswith(b"-"):
@@ -143,7 +159,18 @@ def test_every_command_with_several_keys_works_across_shards(command):
     pytest.fail("too few calls with keys on several shards have succeeded")
 
 
+@pytest.fixture(params=["copied", "some large", "never copied"])
+def sizes(request, monkeypatch):
+    """Makes the test's values count as large, so that their shards run the commands of scripts."""
+    if request.param == "some large":
+        monkeypatch.setattr(values, "SMALL_ELEMENTS_MAX", 2)
+    elif request.param == "never copied":
+        monkeypatch.setattr(values, "SMALL_BYTES_MAX", -1)
+        monkeypatch.setattr(exploration, "WAITS_MAX", 1000)
+
+
 @pytest.mark.parametrize("seed", soak_after(3, range(scaled(100))))
+@pytest.mark.usefixtures("sizes")
 def test_random_transactions(seed):
     comparison = Comparison(seed)
     for _ in range(4):

@@ -1,0 +1,15 @@
+"""A script could catch the error for a key outside its slots, and that of SORT for such a pattern."""
+
+from raftkv.commands.scripts import script_slot
+from raftkv.legacy import replaces
+from raftkv.protocol.replies import Reply
+
+
+@replaces(script_slot.ScriptSlot.final_reply)
+def _own_reply(_slot: object, reply: Reply, _version: int) -> Reply:
+    return reply
+
+
+@replaces(script_slot._sorts_by_other_slots)
+def _left_to_sort(*_args: object) -> bool:
+    return False

@@ -1,0 +1,200 @@
+"""Finds the keys that a transaction's scripts use, and the replies of the commands that only a shard can run.
+
+A script cannot wait for the network, so the coordinator runs it repeatedly. Each run guesses what is not known yet: that a
+new key does not exist, and what a command on a large value returns. An *open* round then locks the new keys, copies the
+small values, and has the shards try the other commands. Locks are kept, so each round settles at least the first guess.
+The run that needs no guess is the one that commits.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import Argv
+from raftkv.commands.slots import HASH_TAG_ADVICE
+from raftkv.commands.traits import KeyRef
+from raftkv.server.shards.transactions.calls import UnsupportedError
+from raftkv.server.shards.transactions.values import Detail, Need, Value, within_limits
+
+GUESSED_CALLS_MAX: Final = 5000
+"""How far a run goes on after its first guess, which may have led it into an endless loop."""
+WAITS_MAX: Final = 4
+"""Once the commands on a large value have cost this many rounds, it is copied if it fits."""
+_AHEAD_BYTES_MAX: Final = 1024 * 1024
+_COMMAND_BYTES: Final = 100
+
+
+@dataclass(slots=True)
+class Findings:
+    """What the attempts at one transaction pass on to each other."""
+
+    has_left_slots: bool = False
+    """Whether a shard has refused a script for a key outside the slots of its declared keys."""
+    needs: dict[KeyRef, Need] = field(default_factory=dict)
+    """The keys of the last run. The next attempt locks them in its first round, which cannot deadlock."""
+    may_guess: bool = True
+    """False once a shard has refused a round, because a wrong guess may have been the cause."""
+
+
+class Tried(NamedTuple):
+    """Commands that a shard has run at ``time_ms`` and rolled back, with their packed replies."""
+
+    commands: Sequence[Argv] = ()
+    replies: Sequence[bytes] = ()
+    time_ms: int = 0
+
+
+class Exploration:
+    """What the open rounds of one attempt have shown."""
+
+    def __init__(self, findings: Findings) -> None:
+        self.findings = findings
+        self.needs: dict[KeyRef, Need] = {}
+        """The keys that are locked and have been read."""
+        self.values: dict[KeyRef, Value] = {}
+        """Those of them that exist."""
+        self.tried: dict[int, Tried] = {}
+        self.waits: Counter[KeyRef] = Counter()
+        """How many rounds the commands on each large value have cost."""
+        self._furthest_miss = 0
+        self.reported = 0
+        """How many of the scripts' denied commands are in the ACL log."""
+
+    def add(self, needs: Mapping[KeyRef, Need], values: Iterable[Value]) -> None:
+        """Store the answers to a round's queries. Raises CommandError if the values that must be copied do not fit."""
+        self.needs |= needs
+        for key_ref in needs:
+            self.values.pop(key_ref, None)
+        self.values |= {(value.database, value.key): value for value in values}
+        self.values = within_limits(self.values, self.needs)
+
+    def clear(self) -> None:
+        """Free the values and replies."""
+        self.values, self.tried = {}, {}
+
+    def is_stuck(self, run: Run) -> bool:
+        """Return whether a run has found a new key no later than an earlier run did, as when a name holds the time."""
+        furthest, self._furthest_miss = self._furthest_miss, max(self._furthest_miss, run.first_miss)
+        return 0 < run.first_miss <= furthest
+
+
+class Run:
+    """What one run of the transaction knows, and what it needs from the next round."""
+
+    def __init__(self, exploration: Exploration, time_ms: int) -> None:
+        self._exploration, self._time_ms = exploration, time_ms
+        self.used: dict[KeyRef, Need] = {}
+        self.wanted: dict[KeyRef, Need] = {}
+        """The keys to lock and read."""
+        self._counts: dict[int, int] = {}
+        """By shard, the number of commands up to the last one whose reply was guessed."""
+        self._ahead: dict[int, list[Argv]] = {}
+        self._remote = {key_ref: {key_ref} for key_ref, value in exploration.values.items() if not value.is_here}
+        """The keys whose present value only their shard has, each with the keys whose copies would make it known."""
+        self._calls = self._first_guess = self.first_miss = self._reports = 0
+        self._matched: dict[int, int] = {}
+        self._guesses: dict[int, dict[tuple[bytes, ...], list[bytes]]] = {}
+
+    @property
+    def has_guessed(self) -> bool:
+        return self._first_guess > 0
+
+    def next_call(self) -> None:
+        """Count a command. Raises UnsupportedError to end a run that has guessed enough."""
+        self._calls += 1
+        allowed = GUESSED_CALLS_MAX if self._exploration.findings.may_guess else 0
+        if self.has_guessed and self._calls > self._first_guess + allowed:
+            raise UnsupportedError("this run has ended")
+
+    def is_first_time(self) -> bool:
+        """Return whether to report a denied command: it is no guess, and no earlier run has come this far."""
+        self._reports += 1
+        if is_new := not self.has_guessed and self._reports > self._exploration.reported:
+            self._exploration.reported = self._reports
+        return is_new
+
+    def _guess(self) -> None:
+        self._first_guess = self._first_guess or self._calls
+
+    def use(self, key_ref: KeyRef) -> None:
+        """Note a key of the running command. One that has not been read is taken to be missing."""
+        if (need := self._exploration.needs.get(key_ref)) is None:
+            need = self.wanted.setdefault(key_ref, Need(*key_ref, Detail.IF_SMALL))
+            self.first_miss = self.first_miss or self._calls
+            self._guess()
+        self.used.setdefault(key_ref, need)
+
+    def is_read(self, key_ref: KeyRef) -> bool:
+        return key_ref in self._exploration.needs
+
+    def is_remote(self, key_ref: KeyRef) -> bool:
+        return key_ref in self._remote
+
+    def note_remote_write(self, used: Sequence[tuple[KeyRef, str]]) -> None:
+        """Note a command that runs only on its shard, so that the copies of the keys that it changes are outdated."""
+        causes = {cause for key_ref, _ in used for cause in self._remote.get(key_ref, (key_ref,))}
+        self._remote |= {key_ref: causes for key_ref, mode in used if mode != "RO"}
+
+    def require_whole(self, key_refs: Sequence[KeyRef]) -> None:
+        """Raise UnsupportedError unless the values of the keys are here. The next round then copies them."""
+        if not (remote := [key_ref for key_ref in key_refs if key_ref in self._remote]):
+            return
+        needs, values = self._exploration.needs, self._exploration.values
+        if not self.has_guessed:  # a value may be too large to copy, which must not refuse the transaction by mistake
+            for cause in sorted({cause for key_ref in remote for cause in self._remote[key_ref]}):
+                if cause not in needs or (cause in values and not values[cause].is_here):
+                    self.wanted[cause] = self.used[cause] = Need(*cause)
+                    self._guess()
+        raise UnsupportedError(
+            f"'{printable_arg(remote[0][1])}' was changed by a command that only its shard can run, so it cannot be used "
+            f"together with keys of other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
+        )
+
+    def reply_to_last(self, shard: int, commands: Sequence[Argv], key_refs: Sequence[KeyRef]) -> bytes | None:
+        """Return the packed reply to the last command of a shard's part so far, or a guess at it if there is any."""
+        tried, count, matched = self._exploration.tried.get(shard, Tried()), len(commands), self._matched.get(shard, 0)
+        is_same = shard not in self._counts and tried.time_ms == self._time_ms
+        if is_same and commands[matched:] == tried.commands[matched:count]:
+            self._matched[shard] = count
+            return tried.replies[count - 1]
+        self._guess()
+        self._counts[shard] = count
+        if (guesses := self._guesses.get(shard)) is None:
+            guesses = self._guesses[shard] = {}
+            for argv, reply in zip(tried.commands[matched:][::-1], tried.replies[matched:][::-1], strict=True):
+                guesses.setdefault(tuple(argv), []).append(reply)
+        if earlier := guesses.get(tuple(commands[-1])):
+            return earlier.pop()
+        if shard not in self._ahead:
+            self._ahead[shard] = _with_more_iterations(commands) if self._exploration.findings.may_guess else []
+            self._wait_for(key_refs)
+        return None
+
+    def _wait_for(self, key_refs: Sequence[KeyRef]) -> None:
+        """Note a command on large values that costs a round, and copy those that have cost too many."""
+        exploration = self._exploration
+        for cause in sorted({cause for key_ref in key_refs for cause in self._remote.get(key_ref, ())}):
+            if cause in exploration.values and not exploration.values[cause].is_here:
+                exploration.waits[cause] += 1
+                if exploration.waits[cause] == WAITS_MAX and exploration.needs[cause].detail is Detail.IF_SMALL:
+                    self.wanted[cause] = self.used[cause] = Need(*cause, Detail.IF_FITTING)
+
+    def to_try(self, shard: int, commands: list[Argv]) -> list[Argv]:
+        """Return what a shard must try in the next round, given its whole part."""
+        return self._ahead.get(shard) or commands[: self._counts.get(shard, 0)]
+
+
+def _with_more_iterations(commands: Sequence[Argv]) -> list[Argv]:
+    """If the last command repeats an earlier one, as LPOP does in a loop, return the commands with twice the iterations.
+    A loop then takes a logarithmic number of rounds.
+    """
+    earlier = [at for at, argv in enumerate(commands[:-1]) if argv == commands[-1]]
+    if not earlier:
+        return []
+    iteration = [*commands[earlier[-1] + 1 :]]
+    size = sum(_COMMAND_BYTES + sum(map(len, argv)) for argv in iteration)
+    return [*commands, *iteration * min(len(earlier), _AHEAD_BYTES_MAX // size)]

@@ -1,0 +1,214 @@
+"""Scripts use any key, of any size, through the real coordinator. The shards run in memory, on a virtual clock."""
+
+import pytest
+
+from raftkv.errors import NEEDS_OTHER_SLOTS
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.server.shards import Transaction
+from raftkv.server.shards.tasks import Task
+from raftkv.server.shards.transactions import evaluation
+from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
+from raftkv.store.slots import key_slot
+from tests.unit.server.shards.harness import World
+
+START_JOB = """
+local id = redis.call('LPOP', KEYS[1])
+redis.call('HSET', 'job:' .. id, 'state', 'started')
+redis.call('RPUSH', 'started', id)
+return {id, redis.call('HGET', 'job:' .. id, 'state')}
+"""
+BACKLOG = [b"%d" % number for number in range(60_000)]
+"""More than can be copied."""
+
+
+@pytest.fixture
+def world():
+    world = World(shards=3)
+    world.wait(2)
+    yield world
+    world.wait(0.5)
+    assert not any(group.machine.transactions.prepared for group in world.groups)
+
+
+def encoded(argv):
+    return [word if isinstance(word, bytes) else str(word).encode() for word in argv]
+
+
+def owner(world, key):
+    return world[world[0].state.map.owner(key_slot(encoded([key])[0]))]
+
+
+def direct(world, *argv):
+    return owner(world, argv[1]).run(argv)[0]
+
+
+def key_on(world, shard, prefix="key"):
+    return next(key for number in range(999) if owner(world, key := f"{prefix}{number}") is world[shard])
+
+
+def start(world, *commands, via=0, **fields):
+    """Start a transaction, and return the list that will hold its reply."""
+    outcome, control = [], world.node(via).control
+    transaction = Transaction(0, [*map(encoded, commands)], is_multi=len(commands) > 1, script_limit_s=60, **fields)
+
+    def done(reply, error):
+        outcome.append(error or ReplyParser().feed(reply)[0])
+
+    Task(control.replica.call_later, control.transactions.run(transaction), done)
+    return outcome
+
+
+def finish(world, outcomes):
+    world.until(lambda: all(outcomes), within_s=120)
+    return [reply for (reply,) in outcomes]
+
+
+def run(world, *commands, **fields):
+    return finish(world, [start(world, *commands, **fields)])[0]
+
+
+def entries(world):
+    return sum(group.machine.index for group in world.groups)
+
+
+def test_a_script_uses_keys_that_it_derives_from_data(world):
+    direct(world, "RPUSH", "queue", *range(9))
+    for number in range(9):
+        assert run(world, ["EVAL", START_JOB, 1, "queue"]) == [b"%d" % number, b"started"]
+        assert direct(world, "HGET", f"job:{number}", "state") == b"started"
+
+
+def test_workers_that_compete_for_a_queue_each_get_another_job(world):
+    direct(world, "RPUSH", "queue", *range(60))
+    replies = finish(world, [start(world, ["EVAL", START_JOB, 1, "queue"], via=at % 3) for at in range(60)])
+    assert sorted(int(job) for job, _ in replies) == [*range(60)]
+    assert direct(world, "LRANGE", "started", 0, -1) == BACKLOG[:60]
+
+
+def test_scripts_that_lock_in_opposite_orders_all_commit(world):
+    """Each finds its second key only under the lock of its first, and the next attempt finds another."""
+    keys = [key_on(world, at % 3, f"{at}:") for at in range(6)]
+    text = "return redis.call('INCR', ARGV[redis.call('INCR', KEYS[1]) % #ARGV + 1])"
+    replies = finish(world, [start(world, ["EVAL", text, 1, keys[at % 6], *keys], via=at % 3) for at in range(60)])
+    assert all(isinstance(reply, int) for reply in replies), replies
+    assert sum(int(direct(world, "GET", key)) for key in keys) == 120
+
+
+def test_a_backlog_stays_on_its_shard(world):
+    direct(world, "RPUSH", "queue", *BACKLOG)
+    direct(world, "RPUSH", "started", *BACKLOG)
+    before = world.bytes
+    assert run(world, ["EVAL", START_JOB, 1, "queue"]) == [b"0", b"started"]
+    assert world.bytes - before < 10_000
+    assert (direct(world, "LLEN", "queue"), direct(world, "LLEN", "started")) == (len(BACKLOG) - 1, len(BACKLOG) + 1)
+
+
+def test_a_command_across_shards_sees_the_scripts_writes_to_a_large_value(world):
+    source, target = key_on(world, 0), key_on(world, 1)
+    direct(world, "RPUSH", source, *BACKLOG)
+    text = """
+        redis.call('RPUSH', ARGV[1], 'last')
+        local moved, popped = redis.call('RPOPLPUSH', ARGV[1], ARGV[2]), redis.call('LMPOP', 2, ARGV[1], ARGV[2], 'LEFT')
+        return {moved, popped[2][1], redis.call('LLEN', ARGV[1]), redis.call('EXISTS', unpack(ARGV))}
+    """
+    assert run(world, ["EVAL", text, 0, source, target]) == [b"last", b"0", len(BACKLOG) - 1, 2]
+    assert run(world, ["EVAL", "return redis.call('UNLINK', unpack(ARGV))", 0, source, target]) == 2
+
+
+def test_a_random_pop_of_a_large_set_commits_the_member_that_the_script_saw(world):
+    direct(world, "SADD", "pool", *BACKLOG)
+    text = "local id = redis.call('SPOP', 'pool') redis.call('SET', 'taken:' .. id, 1) return id"
+    for _ in range(5):
+        member = run(world, ["EVAL", text, 0])
+        assert (direct(world, "SISMEMBER", "pool", member), direct(world, "GET", b"taken:" + member)) == (0, b"1")
+    assert direct(world, "SCARD", "pool") == len(BACKLOG) - 5
+
+
+@pytest.mark.parametrize(
+    "name", ["table.concat(redis.call('TIME'))", "redis.call('XADD', 'log', '*', 'f', 'v')", "math.random(1e9)"]
+)
+def test_a_key_may_be_named_after_the_time_or_a_random_number(world, name):
+    direct(world, "XADD", "log", 1, "f", bytes(VALUE_BYTES_MAX))
+    key = run(world, ["EVAL", f"local key = 'at:' .. {name} redis.call('SET', key, 1) return key", 1, "other"])
+    assert direct(world, "GET", key) == b"1"
+
+
+def test_many_independent_keys_take_one_round(world):
+    before = entries(world)
+    assert run(world, ["EVAL", "for at = 1, 1000 do redis.call('INCR', 'n' .. at) end return 1", 0]) == 1
+    assert entries(world) - before < 15
+
+
+def test_a_loop_on_a_large_value_that_fits_copies_it_after_a_few_rounds(world):
+    direct(world, "RPUSH", "queue", *BACKLOG[: 2 * SMALL_ELEMENTS_MAX])
+    text = "local at = 0 while at < 500 do at = redis.call('LINDEX', 'queue', at) + 1 end return at"
+    before = entries(world)
+    assert run(world, ["EVAL", text, 0]) == 500
+    assert entries(world) - before < 30
+
+
+@pytest.mark.parametrize("pop", ["'LPOP', KEYS[1]", "'LMOVE', KEYS[1], KEYS[2], 'LEFT', 'RIGHT'"])
+def test_a_loop_that_pops_from_a_backlog_takes_few_rounds(world, pop):
+    source, target = key_on(world, 0), key_on(world, 1)
+    direct(world, "RPUSH", source, *BACKLOG)
+    before, text = entries(world), f"for _ = 1, 500 do redis.call('SET', redis.call({pop}), 1) end return 1"
+    assert run(world, ["EVAL", text, 2, source, target]) == 1
+    assert entries(world) - before < 60
+    assert (direct(world, "GET", "499"), direct(world, "GET", "500")) == (b"1", None)
+
+
+def test_a_guess_that_loops_or_fails_does_not_count(world):
+    direct(world, "SET", "ready", 1)
+    direct(world, "RPUSH", "queue", *BACKLOG)
+    assert run(world, ["EVAL", "while not redis.call('GET', 'ready') do end return 1", 1, "other"]) == 1
+    refused = "if not redis.call('LINDEX', 'queue', 0) then redis.call('DBSIZE') end return 1"
+    assert run(world, ["EVAL", refused, 1, "other"]) == 1
+
+
+def test_a_transaction_gives_its_script_the_earlier_writes(world):
+    direct(world, "RPUSH", "queue", *BACKLOG)
+    replies = run(world, ["LPUSH", "queue", "x"], ["EVAL", START_JOB, 1, "queue"], ["LRANGE", "started", 0, -1])
+    assert replies == [len(BACKLOG) + 1, [b"x", b"started"], [b"x"]]
+
+
+def test_a_flush_may_follow_a_script_that_needs_several_rounds(world):
+    direct(world, "RPUSH", "queue", *BACKLOG)
+    assert run(world, ["EVAL", START_JOB, 1, "queue"], ["FLUSHALL"]) == [[b"0", b"started"], b"OK"]
+    assert sum(group.keys() for group in world.groups) == 0
+
+
+def test_sort_patterns_reach_all_shards(world):
+    direct(world, "RPUSH", "ids", *range(9))
+    for number in range(9):
+        direct(world, "SET", f"weight:{number}", -number)
+        direct(world, "HSET", f"user:{number}", "name", f"n{number}")
+    words = ["SORT", "ids", "BY", "weight:*", "LIMIT", 0, 2, "GET", "user:*->name"]
+    assert (
+        run(world, words) == run(world, ["EVAL", "return redis.call(unpack(ARGV))", 1, "ids", *words]) == [b"n8", b"n7"]
+    )
+    assert run(world, [*words, "STORE", "top"]) == 2
+    assert direct(world, "LRANGE", "top", 0, -1) == [b"n8", b"n7"]
+
+
+def test_a_slow_script_commits_although_the_shards_lose_patience_once(world, monkeypatch):
+    run_script = evaluation.Evaluation._run_script
+
+    def slowly(self, call):
+        world.wait(4)
+        return run_script(self, call)
+
+    monkeypatch.setattr(evaluation.Evaluation, "_run_script", slowly)
+    assert run(world, ["EVAL", "return redis.call('INCR', 'count')", 2, key_on(world, 0), key_on(world, 1)]) == 1
+
+
+def test_a_shard_rolls_back_a_script_that_leaves_its_slot_even_if_it_catches_the_error(world):
+    for name in "EVAL", "EVAL_RO":
+        reply = owner(world, "a").run([name, "redis.pcall('SET', 'a', 1) redis.pcall('GET', 'b') return 1", 1, "a"])[0]
+        assert reply.message.endswith(NEEDS_OTHER_SLOTS)
+    assert direct(world, "GET", "a") is None
+
+
+def test_a_script_cannot_ask_to_be_run_again(world):
+    text = "redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])"
+    for message in NEEDS_OTHER_SLOTS, f"ERR {NEEDS_OTHER_SLOTS}", f"ERR {NEEDS_OTHER_SLOTS}\r\n":
+        assert not owner(world, "a").run(["EVAL", text, 1, "a", message])[0].message.endswith(NEEDS_OTHER_SLOTS)
