@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from raftkv.commands import costs
@@ -14,10 +15,11 @@ from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
+from raftkv.store.rdb.modules.readers import MODULE_IMPORT_ENCODINGS
 from raftkv.store.rdb.reader import UnsupportedError
 from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.base import PayloadError, Replay
-from raftkv.store.value_types.registry import value_type_of
+from raftkv.store.value_types.registry import RdbEncoding, value_type_of
 
 _FREQ_MAX: Final = 255
 
@@ -86,11 +88,18 @@ def _build(ctx: Context, replay: Replay) -> Any:
 
 
 @versioned
+def _module_encodings(_ctx: Context) -> Mapping[int, RdbEncoding]:
+    return MODULE_IMPORT_ENCODINGS
+
+
+@versioned
 def _read_payload(ctx: Context, payload: bytes) -> Any:
     def charge(items: int) -> None:
         ctx.examined += items
 
-    return payloads.decode_payload(payload, newer=True, charge=charge, require=ctx.require_memory)
+    return payloads.decode_payload(
+        payload, newer=True, charge=charge, require=ctx.require_memory, modules=_module_encodings(ctx)
+    )
 
 
 @versioned

@@ -185,6 +185,11 @@ IMPORTED_SERIES = bytes.fromhex(
     "cb4044000000000000c41001000000000000000c00000000000000c41000000000000000400000000000001440000900807f12897eb76ada"
 )
 """The DUMP of a time series with a compaction rule whose bucket Redis began."""
+COUNTING_SERIES = bytes.fromhex(
+    "0781ada7ed92ffadb00305405595979192c40161c4016200a46c61737400cb000000000000000030c2c09195c40162a8636f756e746e616e"
+    "0a00930c0790c41001000000000000000c00000000000000c4100000000000000040000000000000f87f000900fc3fa19ab1eaf28c"
+)
+"""The same for a rule that counts NaN."""
 PROBABILISTIC = (
     "BF.INSERT bloom CAPACITY 2 ITEMS a b c",
     "CF.INSERT cuckoo CAPACITY 4 ITEMS a a a b",
@@ -1037,6 +1042,9 @@ def current() -> Iterator[tuple[str, Any]]:
     imported = plain_group([b"RESTORE", b"imported", b"0", IMPORTED_SERIES])
     name = "snapshot-1-state-6-keys-7-timeseries"
     yield name, lambda path: write_snapshot(path, clear_alarm, imported, cluster_version=V10)
+    counting = plain_group([b"RESTORE", b"imported", b"0", COUNTING_SERIES])
+    name = "snapshot-1-state-6-cluster-11-timeseries"
+    yield name, lambda path: write_snapshot(path, clear_alarm, counting, cluster_version=V11)
     sketches = plain_group(*(row.encode().split() for row in PROBABILISTIC))
     yield "snapshot-1-state-6-keys-7-probabilistic", lambda path: write_snapshot(path, sketches, cluster_version=V10)
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)

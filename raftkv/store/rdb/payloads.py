@@ -7,13 +7,15 @@ version 10 on, so are those of the modules in :mod:`raftkv.store.rdb.modules`.
 from __future__ import annotations
 
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from raftkv.errors import LimitError, RaftKVError
 from raftkv.store.rdb.footer import CRC64, VERSION
+from raftkv.store.rdb.modules.readers import MODULE_IMPORT_ENCODINGS
 from raftkv.store.rdb.reader import VALKEY_VERSION, RdbReader, Source, UnsupportedError
 from raftkv.store.value_types.base import PayloadError
+from raftkv.store.value_types.registry import RdbEncoding
 
 _VERSION_MAX: Final = 11
 _NEWER_VERSIONS: Final = frozenset({12, 13, 14, VALKEY_VERSION})
@@ -58,19 +60,21 @@ def decode_payload(
     newer: bool = False,
     charge: Callable[[int], None] | None = None,
     require: Callable[[int], None] | None = None,
+    modules: Mapping[int, RdbEncoding] = MODULE_IMPORT_ENCODINGS,
 ) -> Any:
     """Decode a DUMP payload that passed :func:`has_valid_footer`. Raises PayloadError.
 
     Return the value. For a type that only command handlers can build, return a ``Replay``, which supplies the commands
     that create the value.
 
-    The encodings of Redis's modules are accepted only with ``charge``, which is told how many of their items were
+    The encodings in ``modules`` are accepted only with ``charge``, which is told how many of their items were
     decoded. Then a payload that is merely unsupported raises UnsupportedError.
     """
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"), version=version_of(payload))
     reader.items_max, reader.on_expansion = ITEMS_MAX, require
     try:
-        value_type, elements = reader.value(reader.source.take(1)[0], newer=newer, modules=charge is not None)
+        code = reader.source.take(1)[0]
+        value_type, elements = reader.value(code, newer=newer, modules=None if charge is None else modules)
         items: list[Any] = []
         for item in elements:
             items.append(item)

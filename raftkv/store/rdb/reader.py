@@ -12,7 +12,7 @@ Unsupported data (such as that of third-party modules) either raises an error or
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 
@@ -189,8 +189,8 @@ class Source:
         return ImportedFileError(f"{self.name} at offset {self.at}: {reason}")
 
 
-def _module_encoding(module: int) -> RdbEncoding | None:
-    return MODULE_ENCODINGS.get(module) or MODULE_IMPORT_ENCODINGS.get(module)
+def _module_encoding(module: int, imports: Mapping[int, RdbEncoding] = MODULE_IMPORT_ENCODINGS) -> RdbEncoding | None:
+    return MODULE_ENCODINGS.get(module) or imports.get(module)
 
 
 @dataclass(slots=True)
@@ -400,7 +400,7 @@ class RdbReader:
         if code == _STRING:  # the common case needs no splitting
             yield Piece(self._database, key, STRING, [self.string()], expire_at_ms)
         elif code in RDB_ENCODINGS or (code == MODULE and _module_encoding(self._peek_module())):
-            value_type, elements = self.value(code, modules=True)
+            value_type, elements = self.value(code, modules=MODULE_IMPORT_ENCODINGS)
             has_value = yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), elements)
         elif code in (newer := VALKEY_IMPORT_ENCODINGS if valkey else REDIS_IMPORT_ENCODINGS):
             value_type, read = newer[code]
@@ -451,17 +451,19 @@ class RdbReader:
             yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
         return bool(held)
 
-    def value(self, code: int, *, newer: bool = False, modules: bool = False) -> tuple[ValueType[Any], Iterator[Any]]:
+    def value(
+        self, code: int, *, newer: bool = False, modules: Mapping[int, RdbEncoding] | None = None
+    ) -> tuple[ValueType[Any], Iterator[Any]]:
         """Read a value of RDB type ``code``. Return its type and its elements.
 
         This method defines what RESTORE accepts, including when old logs are replayed. It therefore rejects the
         encodings of Redis 7.4 and later and of Valkey 9, unless ``newer`` is set, and those of
-        :mod:`raftkv.store.rdb.modules`, unless ``modules`` is.
+        :mod:`raftkv.store.rdb.modules` that are not in ``modules``.
         """
         encoding = RDB_ENCODINGS.get(code)
         if code == MODULE:
             module = self.length()
-            encoding = _module_encoding(module) if modules else MODULE_ENCODINGS.get(module)
+            encoding = _module_encoding(module, modules or {})
             if encoding is None and modules:
                 kind = f"value of the module {module_name(module)} in encoding {module & MODULE_ENCODING_MASK}"
                 raise UnsupportedError(f"{self.source.name} holds a {kind}", kind)

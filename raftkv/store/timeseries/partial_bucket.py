@@ -16,8 +16,10 @@ from msgspec import Meta
 from raftkv.store.timeseries.aggregation import reduce_values
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Samples
 
+NAN_COUNTERS: Final = ("countnan", "countall")
+"""The aggregators that count NaN. Their partial buckets need cluster version 11."""
 _NUMBER_COUNTS: Final = {
-    "count": 0,
+    **dict.fromkeys(("count", *NAN_COUNTERS), 0),
     "sum": 1,
     "first": 1,
     "last": 1,
@@ -50,15 +52,15 @@ class PartialBucket(msgspec.Struct, frozen=True, array_like=True, gc=False, forb
 
     def aggregate(self, name: str, samples: Samples, stop: int) -> float | None:
         """Aggregate this and the later samples before ``stop``, or return None if the bucket is empty."""
-        later = zip(*samples.between(self.until + 1, stop - 1), strict=True)
-        points = [point for point in later if not math.isnan(point[1])]
+        later = samples.between(self.until + 1, stop - 1)
+        if name.startswith("count"):
+            return self.count + (reduce_values(name, later[1]) or 0.0) or None
+        points = [point for point in zip(*later, strict=True) if not math.isnan(point[1])]
         values = [value for _, value in points]
         if not (self.count or values):
             return None
         if name == "twa":
             result = self._time_weighted(points, samples.after(stop - 1), stop)
-        elif name == "count":
-            result = float(self.count + len(values))
         elif self.count and name.startswith(("avg", "std", "var")):
             result = self._moment(name, values)
         else:

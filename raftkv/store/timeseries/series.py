@@ -11,7 +11,7 @@ import math
 import sys
 from array import array
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from operator import lt
 from typing import Annotated, Final, Literal, TypeAlias, TypeVar
@@ -23,7 +23,7 @@ from msgspec.structs import astuple
 from raftkv.serialization import encode_msgpack
 from raftkv.store.pieces import Joining
 from raftkv.store.timeseries.aggregation import AGGREGATORS, bucket_start
-from raftkv.store.timeseries.partial_bucket import PartialBucket
+from raftkv.store.timeseries.partial_bucket import NAN_COUNTERS, PartialBucket
 from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Columns, Samples
 from raftkv.util.undo import Journaled, UndoLog
 
@@ -126,8 +126,13 @@ class TimeSeries(Journaled):
 
     @property
     def has_partial_buckets(self) -> bool:
-        """Whether a rule holds a bucket that Redis began, which needs cluster version 10."""
+        """Whether a rule holds a bucket that Redis began."""
         return any(rule.partial is not None for rule in self.rules)
+
+    @property
+    def layout(self) -> int:
+        """The number of the first layout of the packed form that can hold this series."""
+        return _layout(rule.aggregator for rule in self.rules if rule.partial is not None)
 
     def trim(self) -> None:
         """Remove the hidden samples that no rule needs."""
@@ -260,9 +265,18 @@ def packed_destinations(raw: bytes) -> list[bytes]:
     return [_decode(bytes(rule[0]), bytes) for rule in _decode(raw, _PackedRules).rules]
 
 
-def packs_partial_buckets(raw: bytes) -> bool:
-    """Return whether a packed series, which must be well-formed, has a rule with the field ``partial``."""
-    return any(len(rule) == len(Rule.__struct_fields__) for rule in _decode(raw, _PackedRules).rules)
+def packed_layout(raw: bytes) -> int:
+    """Return the layout of a packed series, which must be well-formed, without unpacking its samples."""
+    rules = _decode(raw, _PackedRules).rules
+    return _layout(_decode(bytes(rule[1]), str) for rule in rules if len(rule) == len(Rule.__struct_fields__))
+
+
+def _layout(aggregators: Iterable[str]) -> int:
+    """Return the layout for the aggregators of the rules that have the field ``partial``.
+
+    Layout 2 added that field, and layout 3 allows it with the aggregators that count NaN.
+    """
+    return max((3 if name in NAN_COUNTERS else 2 for name in aggregators), default=1)
 
 
 def _decode(raw: bytes, form: type[T]) -> T:

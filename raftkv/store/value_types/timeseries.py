@@ -21,15 +21,15 @@ from raftkv.store.rdb.primitives import (
     write_string,
 )
 from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Samples
-from raftkv.store.timeseries.series import TimeSeries, pack_columns, packs_partial_buckets, unpack_columns
+from raftkv.store.timeseries.series import TimeSeries, pack_columns, packed_layout, unpack_columns
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueIndexes, ValueType
 from raftkv.store.value_types.registry import register
 from raftkv.util.undo import UndoLog
-from raftkv.versions import V8, V10
+from raftkv.versions import V8, V10, V11
 
-_ENCODING: Final = module_id("raftkv-ts", 1)
-_PARTIAL_ENCODING: Final = module_id("raftkv-ts", 2)
-"""The same, for a series that has partial buckets."""
+_MODULE_NAME: Final = "raftkv-ts"
+_CLUSTER_VERSIONS: Final = {1: V8, 2: V10, 3: V11}
+"""The cluster version that each layout of the packed form needs. The layout is also the module's encoding number."""
 _PARTIAL_SNAPSHOT_VERSION: Final = 7
 PART_SAMPLES: Final = 65_536
 """The samples that an import sends with one command."""
@@ -37,13 +37,13 @@ _EMPTY_BYTES: Final = 600
 _RULE_BYTES: Final = 150
 
 
-def _read(reader: Reader, *, partial_buckets: bool = False) -> Iterator[bytes]:
+def _read(reader: Reader, layout: int = 1) -> Iterator[bytes]:
     if reader.length() != MODULE_STRING:
         raise reader.error_here("a module value is not a time series")
     packed = reader.string()
     reader.skip_module_fields()
     try:
-        is_valid = TimeSeries.unpack(packed).is_valid() and (partial_buckets or not packs_partial_buckets(packed))
+        is_valid = TimeSeries.unpack(packed).is_valid() and packed_layout(packed) <= layout
     except ValueError:
         is_valid = False
     if not is_valid:
@@ -51,12 +51,14 @@ def _read(reader: Reader, *, partial_buckets: bool = False) -> Iterator[bytes]:
     yield packed
 
 
-LATER_READERS: Final[dict[int, ReadElements]] = {_PARTIAL_ENCODING: partial(_read, partial_buckets=True)}
-"""For imports, and for RESTORE from cluster version 10 on."""
+LATER_READERS: Final[dict[int, ReadElements]] = {
+    module_id(_MODULE_NAME, layout): partial(_read, layout=layout) for layout in _CLUSTER_VERSIONS if layout > 1
+}
+"""For imports, and for RESTORE from the cluster version of each layout on."""
 
 
-def _module_value(packed: Part, *, partial_buckets: bool) -> Iterator[bytes]:
-    yield length(_PARTIAL_ENCODING if partial_buckets else _ENCODING) + length(MODULE_STRING)
+def _module_value(packed: Part, layout: int) -> Iterator[bytes]:
+    yield length(module_id(_MODULE_NAME, layout)) + length(MODULE_STRING)
     yield from write_string(packed)
     yield length(MODULE_END)
 
@@ -77,15 +79,15 @@ class TimeSeriesType(ValueType[TimeSeries]):
     spill_length_max = 250_000
     length_per_work_unit = 4096
     rdb_type = MODULE
-    module_readers: ClassVar[Mapping[int, ReadElements]] = {_ENCODING: _read}
-    module_advice = "raftkv reads RedisTimeSeries' encodings 0 to 8: copy these keys with TS.RANGE and TS.MADD"
+    module_readers: ClassVar[Mapping[int, ReadElements]] = {module_id(_MODULE_NAME, 1): _read}
+    module_advice = "raftkv reads RedisTimeSeries' encodings 0 to 9: copy these keys with TS.RANGE and TS.MADD"
     restore_version = V8
 
     def snapshot_version_of(self, value: TimeSeries, /) -> int:
         return _PARTIAL_SNAPSHOT_VERSION if value.has_partial_buckets else self.snapshot_version
 
     def cluster_version_of(self, value: TimeSeries, /) -> int:
-        return V10 if value.has_partial_buckets else V8
+        return _CLUSTER_VERSIONS[value.layout]
 
     def clone(self, value: TimeSeries, /) -> TimeSeries:
         return TimeSeries.unpack(value.pack())  # a copy lacks the rules and the hidden samples
@@ -169,16 +171,14 @@ class TimeSeriesType(ValueType[TimeSeries]):
         return repr(TimeSeries.unpack(element))
 
     def write_rdb(self, value: TimeSeries, /) -> Iterator[bytes]:
-        return _module_value(self._packed(value), partial_buckets=value.has_partial_buckets)
+        return _module_value(self._packed(value), value.layout)
 
     def without_module(self, value: TimeSeries, /) -> tuple[int, Iterator[bytes]]:
         return PLAIN_STRING, write_string(self._packed(value))
 
 
 def _restore(key: bytes, packed: bytes, expire_at_ms: int | None) -> list[bytes]:
-    payload = with_footer(
-        b"".join([bytes([MODULE]), *_module_value(packed, partial_buckets=packs_partial_buckets(packed))])
-    )
+    payload = with_footer(b"".join([bytes([MODULE]), *_module_value(packed, packed_layout(packed))]))
     return [b"RESTORE", key, b"%d" % (expire_at_ms or 0), payload, b"REPLACE", b"ABSTTL"]
 
 

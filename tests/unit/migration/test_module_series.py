@@ -1,6 +1,7 @@
 """Imports and RESTORE of RedisTimeSeries' values. The sample file and its answers are those of Redis Stack 7.4."""
 
 import json
+import math
 import struct
 from itertools import chain
 
@@ -12,9 +13,10 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.store.dump import dump
 from raftkv.store.loader import load
 from raftkv.store.rdb import payloads, rebuild
+from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.reader import ImportedFileError, UnsupportedError
-from raftkv.store.value_types.timeseries import PART_SAMPLES
-from raftkv.versions import V9
+from raftkv.store.value_types.timeseries import PART_SAMPLES, TIME_SERIES
+from raftkv.versions import V9, V10, V11
 from tests.differential import module_data
 from tests.unit.migration.module_values import Node, module_value, payload, rdb
 from tests.unit.migration.test_left_out import parse
@@ -71,10 +73,10 @@ def test_a_change_within_the_open_bucket_goes_back_to_the_samples(change, total)
     assert node("TS.RANGE", "b", 10, 10) == ([[10, b"%d" % total]] if total else [])
 
 
-@pytest.mark.parametrize("version", range(9))
+@pytest.mark.parametrize("version", range(10))
 def test_every_encoding(version):
     def rule(destination, aggregator, *state):
-        return [destination, 10, *[0] * (version >= 6), aggregator, 10, *state]
+        return [destination, 10, *[0] * (version >= 6), aggregator, 10, *[1] * (version >= 9), *state]
 
     rules = [
         rule(b"max", 2, 5.0, 5.0, *[b"\0"] * (version < 6)),
@@ -92,10 +94,67 @@ def test_every_encoding(version):
     assert len(node("TS.QUERYINDEX", "a=b")) == 5
 
 
+def with_rule(aggregator, start, has_values, *state, samples=((1, 2.0), (12, math.nan))):
+    """Import a series of encoding 9 with a rule to ``b``, and restart from a snapshot."""
+    source = series(9, [b"b", 10, 0, aggregator, start, has_values, *state], samples=samples)
+    node = Node().load(rdb(a=source, b=series(9, source=b"a", samples=[(0, 2.0)])))
+    return Node(load([b"".join(dump(node.context.keyspace))]))
+
+
+@pytest.mark.parametrize(
+    ("rule", "added", "expected"),
+    [
+        ((14, 10, 1, 7.0), ["nan", 1], b"8"),
+        ((15, 10, 1, 7.0), ["nan", 1], b"9"),
+        ((5, 10, 1, 7.0), ["nan", 1], b"8"),
+        ((15, -1, 0, 0.0), [1], b"1"),  # the rule is newer than the samples
+        ((14, -1, 0, 0.0), [1], None),
+        ((3, 10, 0, 0.0), ["nan"], None),  # not a sum of 0
+        ((3, 10, 0, 0.0), [4], b"4"),
+        ((7, 10, 0, 2.0), [], None),  # the last value is that of the previous bucket
+    ],
+)
+def test_open_buckets_with_nan(rule, added, expected):
+    node = with_rule(*rule)
+    for timestamp, value in [*enumerate(added, 13), (20, 0)]:
+        node("TS.ADD", "a", timestamp, value)
+    assert node("TS.RANGE", "b", 10, 10) == ([[10, expected]] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("state", "samples"),
+    [
+        ((1, 0.0, 10, 2.0, 10, 20, 10, 10, 1, 1, 0), [(10, 2.0), (12, math.nan)]),
+        ((0, 0.0, 8, 0.0, 10, 20, 0, 0, 0, 0, 0), [(8, 0.0), (12, math.nan)]),
+    ],
+)
+def test_a_time_weighted_average_passes_over_nan(state, samples):
+    node = with_rule(13, 10, *state, samples=samples)
+    node("TS.MADD", "a", 14, 6, "a", 20, 12)
+    assert node("TS.GET", "b") == [10, b"7"]
+
+
+def test_version_10_refuses_what_it_could_not_read():
+    node = with_rule(14, 10, 1, 7.0)
+    counting = node("DUMP", "a")
+    assert TIME_SERIES.cluster_version_of(node.context.db.get(b"a")) == V11
+    for data, refusal in {
+        payload(series(9)): "does not support a value of the module TSDB-TYPE in encoding 9",
+        counting: "does not support a value of the module raftkv-ts in encoding 3",
+    }.items():
+        assert Node()("RESTORE", "k", 0, data) == b"OK"
+        with pytest.raises(CommandError, match=refusal):
+            Node(version=V10)("RESTORE", "k", 0, data)
+    with pytest.raises(CommandError, match=r"^ERR Bad data format$"):
+        Node(version=V10)("RESTORE", "k", 0, with_footer(counting[:9] + b"\2" + counting[10:-10]))
+    assert Node(version=V10)("RESTORE", "k", 0, with_rule(3, 10, 1, 7.0)("DUMP", "a")) == b"OK"
+
+
 @pytest.mark.parametrize(
     ("value", "named"),
     [
-        (series(9), "k, of TSDB-TYPE in encoding 9"),
+        (series(10), "k, of TSDB-TYPE in encoding 10"),
+        (series(9, [b"b", 10, 0, 16, 10, 1, 1.0]), "unknown aggregator 16"),
         (series(8, [b"b", 10, 0, 99, 10, 1.0]), "unknown aggregator 99"),
         (series(8, *([b"%d" % number, 10, 0, 3, 10, 1.0] for number in range(33))), "more rules"),
         (series(5, [b"b", 10, 3, 10, 1.0, 0], source=b"c"), "another rule writes to"),
@@ -153,8 +212,8 @@ def test_restore_is_bounded_and_charged():
     node = Node()
     with pytest.raises(CommandError, match="more than 250,000 items"):
         node("RESTORE", "k", 0, payload(steady(payloads.ITEMS_MAX + 1)))
-    with pytest.raises(CommandError, match="module TSDB-TYPE in encoding 9"):
-        node("RESTORE", "k", 0, payload(series(9)))
+    with pytest.raises(CommandError, match="module TSDB-TYPE in encoding 10"):
+        node("RESTORE", "k", 0, payload(series(10)))
     node("RESTORE", "k", 0, payload(steady(500)))
     assert node.context.examined == 500
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.store.rdb.modules import gorilla
 from raftkv.store.rdb.modules.fields import Fields
 from raftkv.store.rdb.primitives import ReadElements, Reader, module_id
-from raftkv.store.timeseries.partial_bucket import PartialBucket
+from raftkv.store.timeseries.partial_bucket import NAN_COUNTERS, PartialBucket
 from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Columns, Samples
 from raftkv.store.timeseries.series import (
     LABELS_MAX,
@@ -28,7 +28,7 @@ from raftkv.store.timeseries.series import (
 from raftkv.store.value_types.timeseries import PART_SAMPLES
 
 # The encoding versions, named after what each added.
-_OPTIONS, _CHUNKS, _POLICY, _OVERFLOW, _REPLICA_OF, _ALIGNMENT, _EMPTY_LAST, _IGNORE = range(1, 9)
+_OPTIONS, _CHUNKS, _POLICY, _OVERFLOW, _REPLICA_OF, _ALIGNMENT, _EMPTY_LAST, _IGNORE, _NAN = range(1, 10)
 _POLICIES: Final[tuple[Policy, ...]] = ("block", "block", "last", "first", "min", "max", "sum")
 """The first stands for the server's setting, which the file does not hold."""
 _AGGREGATORS: Final = dict(
@@ -36,6 +36,7 @@ _AGGREGATORS: Final = dict(
         ["min", "max", "sum", "avg", "count", "first", "last", "range", "std.p", "std.s", "var.p", "var.s", "twa"], 1
     )
 )
+_NAN_AGGREGATORS: Final = _AGGREGATORS | dict(enumerate(NAN_COUNTERS, 14))
 _UNCOMPRESSED: Final = 1
 _NO_BUCKET: Final = 2**64 - 1
 _BEYOND_LIMITS: Final = "time series with more or longer labels, or more rules, than raftkv allows"
@@ -116,16 +117,34 @@ def _read_rule(fields: Fields, version: int, newest: int | None) -> Rule:
     destination, duration = fields.string(), fields.unsigned()
     alignment = fields.unsigned() if version >= _ALIGNMENT else 0
     number, start = fields.unsigned(), fields.unsigned()
-    if number not in _AGGREGATORS:
+    has_values = version < _NAN or fields.unsigned()  # false while the bucket has only samples that the rule ignores
+    if (aggregator := (_NAN_AGGREGATORS if version >= _NAN else _AGGREGATORS).get(number)) is None:
         raise _UnsupportedError(f"time series with a compaction rule of the unknown aggregator {number}")
     if not duration:
         raise fields.damaged("the buckets of a rule have no duration")
-    rule = Rule(destination, _AGGREGATORS[number], duration, alignment)
-    count, numbers = _read_aggregate(fields, version, rule.aggregator)
+    rule = Rule(destination, aggregator, duration, alignment)
+    if aggregator == "twa":
+        until, count, numbers = _read_area(fields)
+    else:
+        until, (count, numbers) = None, _read_aggregate(fields, version, aggregator)
     if newest is None or start not in (_NO_BUCKET, max(rule.bucket(newest), 0)):
         return rule
-    bucket = PartialBucket(newest, count, numbers) if count and start != _NO_BUCKET else PartialBucket(newest, 0, ())
-    return Rule(destination, rule.aggregator, duration, alignment, bucket) if bucket.suits(rule.aggregator) else rule
+    if start == _NO_BUCKET or not (count and has_values):
+        if start != _NO_BUCKET and aggregator == "twa" and not has_values:
+            return rule  # its line begins at a sample of the previous bucket, which a partial bucket cannot express
+        bucket = PartialBucket(newest, 0, ())
+    elif version >= _NAN and until is not None and start <= until < newest:  # the area ends before a NaN
+        bucket = PartialBucket(until, count, numbers)
+    else:
+        bucket = PartialBucket(newest, count, numbers)
+    return Rule(destination, aggregator, duration, alignment, bucket) if bucket.suits(aggregator) else rule
+
+
+def _read_area(fields: Fields) -> tuple[int, int, tuple[float, ...]]:
+    """Like :func:`_read_aggregate` for ``twa``, preceded by the timestamp of the last sample that it has taken."""
+    area, until, value = fields.double(), fields.unsigned(), fields.double()
+    _start, _stop, began, ended, _is_first, count, _reverse = (fields.unsigned() for _ in range(7))
+    return until, count, (area, float(ended - began), value)
 
 
 def _read_aggregate(fields: Fields, version: int, aggregator: str) -> tuple[int, tuple[float, ...]]:
@@ -145,13 +164,9 @@ def _read_aggregate(fields: Fields, version: int, aggregator: str) -> tuple[int,
         squares, count = fields.double(), fields.unsigned()
         mean = first / max(count, 1)
         return count, (mean, max(squares - first * mean, 0.0))
-    if aggregator == "twa":
-        _newest, value = fields.unsigned(), fields.double()
-        _start, _stop, began, ended, _is_first, count, _reverse = (fields.unsigned() for _ in range(7))
-        return count, (first, float(ended - began), value)
     has_flag = version >= _POLICY and (version < _EMPTY_LAST or aggregator == "first")
     is_empty = has_flag and fields.unsigned()
-    return (_whole(fields, first), ()) if aggregator == "count" else (int(not is_empty), (first,))
+    return (_whole(fields, first), ()) if aggregator.startswith("count") else (int(not is_empty), (first,))
 
 
 def _whole(fields: Fields, count: float) -> int:
@@ -207,5 +222,5 @@ def _in_parts(fields: Fields, batches: Iterator[Columns], total: int) -> Iterato
 
 
 READERS: Final[dict[int, ReadElements]] = {
-    module_id("TSDB-TYPE", version): partial(_read, version=version) for version in range(_IGNORE + 1)
+    module_id("TSDB-TYPE", version): partial(_read, version=version) for version in range(_NAN + 1)
 }
