@@ -27,6 +27,14 @@ def export(
             help="When exporting to Redis: only this database, into its database M; may be repeated.",
         ),
     ] = None,
+    no_modules: Annotated[
+        bool,
+        typer.Option(
+            "--no-modules",
+            help="When exporting to a file: let a Redis without modules load it. Any Redis then skips documents, "
+            "filters and sketches, as it always does time series and vector sets.",
+        ),
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """Export a point-in-time copy of the data to an RDB file or a running Redis. Existing keys are replaced.
@@ -43,18 +51,23 @@ def export(
             "exporting to a file needs a file name and includes all databases: --database applies only to a running "
             "Redis"
         )
+    if "://" in to and no_modules:
+        raise typer.BadParameter("--no-modules applies only to a file: a running Redis gets every type that it accepts")
     with exit_on_error("export", OSError, ValueError):
         chosen = parse_databases(database or ())
         remote = Remote(to, redis_password) if "://" in to else None
         endpoint.check()
         if remote is None:
-            report = exporter.to_file(endpoint, Path(to))
+            report = exporter.to_file(endpoint, Path(to), has_modules=not no_modules)
         else:
             report = exporter.to_redis(endpoint, remote, remote.databases(chosen))
     unit = "bytes" if remote is None else "keys"
+    hidden = report.get("hidden", {})
+    doubtful = {kind: keys for kind, keys in report.get("unloadable", {}).items() if kind not in hidden}
     lines = [
         f"exported {report[unit]:,} {unit} to {report['to']}",
         *format_skipped(report["skipped"]),
-        *format_skipped(report.get("unloadable", {}), "REDIS MAY REFUSE THE FILE for"),
+        *format_skipped(hidden, "REDIS WILL SKIP"),
+        *format_skipped(doubtful, "REDIS MAY REFUSE THE FILE for"),
     ]
     print(json.dumps(report) if as_json else "\n".join(lines))

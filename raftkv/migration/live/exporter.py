@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -29,6 +29,7 @@ from raftkv.migration.live.remote import Remote
 from raftkv.migration.live.sync_reader import SyncReader
 from raftkv.platform.files import sync_all
 from raftkv.protocol.encoder import encode_command
+from raftkv.store.rdb.hiding import hide, records
 from raftkv.store.rdb.joining import join
 from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands
@@ -42,14 +43,18 @@ from raftkv.util.clock import SystemClock
 from raftkv.util.temporary import large_files_directory
 
 READ_TIMEOUT_S: Final = 120.0
-_UNLOADABLE: Final[dict[object, str]] = {
+_OWN_ENCODINGS: Final[dict[object, str]] = {
     TIME_SERIES: "time series, which only raftkv loads (copy the samples with TS.RANGE and TS.MADD)",
     VECTOR_SET: "vector set, which only raftkv loads from a file (export to a running Redis 8)",
+}
+"""The types that raftkv writes as values of its own modules, which no Redis has."""
+_MODULE_TYPES: Final[dict[object, str]] = {
+    **_OWN_ENCODINGS,
     JSON: "JSON document, which needs RedisJSON",
     **dict.fromkeys(PROBABILISTIC_TYPES, "filter or sketch, which needs Redis 8 or RedisBloom"),
-    EXPIRING_HASH: "hash with field TTLs, which needs Redis 7.4",
 }
-"""The types that make some or all Redis servers refuse the whole file, or the commands that create them."""
+_UNLOADABLE: Final = {**_MODULE_TYPES, EXPIRING_HASH: "hash with field TTLs, which needs Redis 7.4"}
+"""The types that some or all Redis servers refuse, in a file or as commands."""
 
 
 def _report(items: Iterable[Skipped]) -> dict[str, Any]:
@@ -133,9 +138,24 @@ def _download(reader: SyncReader, file: IO[bytes]) -> int:
     return size
 
 
-def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
+def _hide_from_redis(file: IO[bytes], types: Collection[object]) -> dict[str, Any]:
+    """Make Redis skip the keys of ``types``. Return the reports of those, and of all keys that it may not load."""
+    unloadable: list[Skipped] = []
+    hidden: dict[range, Skipped] = {}
+    for piece, record in records(file):
+        if kind := _UNLOADABLE.get(piece.value_type):
+            unloadable.append(Skipped(kind, key_name(piece.key)))
+            if piece.value_type in types:
+                hidden[record] = unloadable[-1]
+    hide(file, [*hidden])
+    return {"unloadable": _report(unloadable), "hidden": _report(hidden.values())}
+
+
+def to_file(node: Endpoint, path: Path, *, has_modules: bool) -> dict[str, Any]:
     """Export to ``path``, replacing it atomically with a file only its owner can read. Raises RaftKVError or
     OSError.
+
+    ``has_modules`` says whether the Redis that will load the file has RedisJSON and RedisBloom.
     """
     path = path.resolve()
     if not path.parent.is_dir() or (path.exists() and not path.is_file()):
@@ -143,7 +163,10 @@ def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
     skipped = _left_out(node, None)
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
         try:
-            size = _fetch(node, file)
+            _fetch(node, file)
+            reports = _hide_from_redis(file, _OWN_ENCODINGS if has_modules else _MODULE_TYPES)
+            file.flush()
+            size = file.seek(0, os.SEEK_END)
             sync_all(file.fileno())
             Path(file.name).replace(path)
         finally:
@@ -153,8 +176,7 @@ def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
         sync_all(directory)
     finally:
         os.close(directory)
-    unloadable = _report(_unloadable(ImportSource((path,))))
-    return {"to": str(path), "bytes": size, "skipped": skipped, "unloadable": unloadable}
+    return {"to": str(path), "bytes": size, "skipped": skipped, **reports}
 
 
 def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:

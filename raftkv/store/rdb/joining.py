@@ -9,8 +9,8 @@ from raftkv.store.rdb.footer import CRC64
 from raftkv.store.rdb.reader import READ_BYTES, RdbReader, Source
 from raftkv.store.rdb.writer import AUX, EOF, FUNCTION, MAGIC
 
-_HEAD_BYTES: Final = len(MAGIC) + 4
-_TAIL_BYTES: Final = 1 + 8
+HEAD_BYTES: Final = len(MAGIC) + 4
+TAIL_BYTES: Final = 1 + 8
 """The end marker and the checksum."""
 
 
@@ -23,28 +23,33 @@ def join(files: Iterable[IO[bytes]], into: IO[bytes]) -> int:
     """
     head = b""
     for file in files:
-        end = file.seek(0, 2) - _TAIL_BYTES
+        end = file.seek(0, 2) - TAIL_BYTES
         at = file.seek(_start_of_keys(file) if head else 0)
         while at < end and (chunk := file.read(min(READ_BYTES, end - at))):
             at += into.write(chunk)
         file.seek(0)
-        head = max(head, file.read(_HEAD_BYTES))
+        head = max(head, file.read(HEAD_BYTES))
     into.write(bytes([EOF]))
     into.seek(0)
     into.write(head)
-    into.seek(0)
-    checksum = 0
-    while chunk := into.read(READ_BYTES):
-        checksum = int(CRC64.calc(chunk, checksum))
-    into.write(checksum.to_bytes(8, "little"))
+    append_checksum(into)
     return into.tell()
+
+
+def append_checksum(file: IO[bytes]) -> None:
+    """Complete an RDB file that ends with its end marker."""
+    file.seek(0)
+    checksum = 0
+    while chunk := file.read(READ_BYTES):
+        checksum = int(CRC64.calc(chunk, checksum))
+    file.write(checksum.to_bytes(8, "little"))
 
 
 def _start_of_keys(file: IO[bytes]) -> int:
     file.seek(0)
     source = Source(file, "the copy of a shard")
     reader = RdbReader(source, False)
-    source.take(_HEAD_BYTES)
+    source.take(HEAD_BYTES)
     while source.peek(1) in (bytes([AUX]), bytes([FUNCTION])):
         for _ in range(2 if source.take(1)[0] == AUX else 1):
             reader.string()

@@ -42,6 +42,8 @@ VALKEY_VERSION: Final = 80
 READ_BYTES: Final = 256 * 1024
 STRING_BYTES_MAX: Final = 512 << 20
 """The Redis string limit (``proto-max-bulk-len``). A larger declared length indicates corruption."""
+HIDDEN_KEY: Final = b"raftkv-key-1"
+"""The AUX field whose value is the record of a key (:mod:`raftkv.store.rdb.hiding`)."""
 
 _SLOT_INFO, _FUNCTION2, _FUNCTION, _MODULE_AUX, _IDLE, _FREQ, _AUX, _RESIZE, _EXPIRE_MS, _EXPIRE_S, _SELECT, _EOF = (
     range(0xF4, 0x100)
@@ -205,6 +207,8 @@ class RdbReader:
     version: int = 0
     aux_fields: dict[str, str] = field(default_factory=dict)
     """The file's AUX metadata, such as redis-ver, ctime and used-mem."""
+    record_at: int = 0
+    """The offset at which the record of the current key begins, with its deadline if it has one."""
     _database: int = 0
     _expire_at_ms: int | None = None
     _name: str = ""
@@ -223,6 +227,8 @@ class RdbReader:
         self._begin()
         while True:
             at = source.at
+            if self._expire_at_ms is None:
+                self.record_at = at
             code = source.take(1)[0]
             if code == _EOF:
                 break
@@ -323,8 +329,10 @@ class RdbReader:
         elif code == _EXPIRE_S:
             self._expire_at_ms = 1000 * int.from_bytes(take(4), "little", signed=True)
         elif code == _AUX:
-            name, value = self.string(), self.string()
-            self.aux_fields[name.decode(errors="replace")] = value.decode(errors="replace")
+            if (name := self.string()) == HIDDEN_KEY:
+                self.length()  # the record follows like any other
+            else:
+                self.aux_fields[name.decode(errors="replace")] = self.string().decode(errors="replace")
         elif code in {_RESIZE, _SLOT_INFO}:  # size hints: key and deadline counts, and a slot number
             for _ in range(2 if code == _RESIZE else 3):
                 self.length()

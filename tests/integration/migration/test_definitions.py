@@ -41,6 +41,10 @@ def test_an_export_names_what_it_omits_and_what_redis_cannot_load(cluster, tmp_p
             "JSON index": ["'j' in database 3"],
         }
         assert sorted(item["names"] for item in report["unloadable"].values()) == [["doc"], ["f"], ["ts"], ["v"]]
+        assert sorted(item["names"] for item in report["hidden"].values()) == [["ts"], ["v"]]
+        assert report["bytes"] == (tmp_path / "dump.rdb").stat().st_size
+        labels = sorted(line.partition(" 1 x ")[0] for line in export().splitlines() if line.startswith("REDIS"))
+        assert labels == ["REDIS MAY REFUSE THE FILE for"] * 2 + ["REDIS WILL SKIP"] * 2
         assert "could not be listed: schema (NOPERM" in export("--user", "u", "--pass", "secret")
 
 

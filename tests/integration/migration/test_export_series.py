@@ -7,7 +7,7 @@ from itertools import chain
 import pytest
 import redis
 
-from tests.differential.oracles import REDIS_7
+from tests.differential.oracles import REDIS_7, REDIS_8, VALKEY
 from tests.differential.test_import import running
 from tests.forks import FORKS
 from tests.integration.migration.test_live_migration import address, do
@@ -39,6 +39,32 @@ def test_redis_gets_all_other_keys_and_keeps_its_own(node, tmp_path):
             line.rpartition(": ")[2].split(", ") for line in done.stderr.splitlines() if line.startswith("LEFT OUT")
         ]
         assert sorted(chain(*left_out)) == ["bloom", "cuckoo", "document", "series", "vectors"]
+
+
+@pytest.mark.parametrize(
+    "oracle", [pytest.param(oracle, marks=oracle.required, id=oracle.name) for oracle in (REDIS_7, REDIS_8, VALKEY)]
+)
+@pytest.mark.parametrize("options", [(), ("--no-modules",)], ids=["default", "no-modules"])
+def test_redis_loads_the_other_keys_of_a_file_and_raftkv_all(node, tmp_path, oracle, options):
+    do(node, "MSET a 1 b 2 c 3", "VADD vectors VALUES 1 1 a")
+    if options:
+        do(node, "JSON.SET document $ 1", "BF.ADD bloom a", "CF.ADD cuckoo a", "CMS.INITBYDIM counts 2 2")
+        do(node, "TOPK.RESERVE top 1", "TDIGEST.CREATE digest")
+    expected = {key: node.dump(key) for key in node.scan_iter()}
+    done = FORKS.run("export", str(tmp_path / "dump.rdb"), "--from", address(node), *options)
+    assert (done.returncode, "MAY REFUSE" in done.stdout) == (0, False), done.stderr
+    with running(tmp_path, oracle.binary) as other:
+        assert {key: other.ttl(key) for key in other.scan_iter()} == {b"a": -1, b"b": -1, b"c": -1}
+    assert f"skipping {len(expected) - 3} keys" in (tmp_path / "redis.log").read_text()
+    node.flushall()
+    assert FORKS.run("import", str(tmp_path / "dump.rdb"), "--to", address(node)).returncode == 0
+    assert {key: node.dump(key) for key in node.scan_iter()} == expected
+    assert 0 < node.ttl("series") <= 1000
+
+
+def test_no_modules_needs_a_file(node):
+    done = FORKS.run("export", f"redis://{address(node)}", "--from", address(node), "--no-modules")
+    assert done.returncode == 2
 
 
 def test_a_series_keeps_its_ttl_and_database_in_raftkv(node):
