@@ -1,8 +1,8 @@
-"""Stateless cursors for HSCAN and ZSCAN. A cursor is a position in the 32-bit hash space of field or member names.
+"""Stateless cursors for HSCAN, SSCAN and ZSCAN. A cursor is a position in the 32-bit hash space of names.
 
 A call returns the names whose hash falls in a window that starts at the cursor, and the end of that window is the next
 cursor. The hash of a name never changes, so a name that exists throughout the scan is returned exactly once. This holds
-across additions, removals, rewrites and snapshot restores, and whichever node serves each call.
+across additions, removals and snapshot restores, if another value replaces the key, and whichever node serves each call.
 
 The window is as wide as COUNT names are on average, so a page may have more or fewer, which SCAN allows. The containers
 find a window without visiting the other names.
@@ -16,7 +16,7 @@ from typing import Final
 from raftkv.commands.registry import Context
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand
-from raftkv.fast import HashValue, Scores
+from raftkv.fast import HashValue, IndexedSet, Scores
 from raftkv.rules import versioned
 from raftkv.store.expiring_hash import LiveFields
 
@@ -26,7 +26,9 @@ _SPACE: Final = 1 << 32
 
 
 @versioned
-def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int, count: int) -> tuple[int, list[bytes]]:
+def scan_page(
+    ctx: Context, names: HashValue | LiveFields | IndexedSet | Scores, cursor: int, count: int
+) -> tuple[int, list[bytes]]:
     """Return the next cursor (0 at the end) and about ``count`` names, possibly none, in byte order.
 
     A collection of at most SMALL_MAX names is returned whole, in its own order.
@@ -40,6 +42,17 @@ def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int,
     page = sorted(page)
     ctx.examined += len(page)
     return (end if end < _SPACE else 0), page
+
+
+@versioned
+def scan_set_page(ctx: Context, members: IndexedSet, cursor: int, count: int) -> tuple[int, list[bytes]]:
+    """Like :func:`scan_page`, with cursors that lie above the hash space.
+
+    Up to cluster version 10, a cursor of SSCAN was a position in the set. Either rule starts anew at a cursor of the
+    other, so a scan that spans the upgrade repeats members instead of missing them.
+    """
+    end, page = scan_page(ctx, members, max(cursor - _SPACE, 0), count)
+    return end and end + _SPACE, page
 
 
 def alternated(names: list[bytes], values: Iterable[bytes]) -> list[bytes]:

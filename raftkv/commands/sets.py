@@ -15,6 +15,7 @@ from typing import Any, Final
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
+from raftkv.commands.hash_scan import scan_cost, scan_set_page
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
@@ -24,7 +25,7 @@ from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
 from raftkv.fast import IndexedSet
 from raftkv.protocol.replies import Reply, SetReply
-from raftkv.store.sets import scan
+from raftkv.rules import versioned
 from raftkv.util.chunking import unique
 
 
@@ -191,8 +192,9 @@ def smove(ctx: Context, argv: Argv) -> Reply:
     return 1
 
 
+@versioned
 def _sscan_cost(run: ExecutedCommand) -> int:
-    return 500 + min(costs.integer_option(run.argv, b"COUNT", 10), run.size_before) * 20
+    return scan_cost(run)
 
 
 @command(
@@ -205,7 +207,7 @@ def _sscan_cost(run: ExecutedCommand) -> int:
     summary="Iterate over the members of a set. Cursor 0 starts and ends the iteration.",
     script_cost=_sscan_cost,
     syntax="key cursor [MATCH pattern] [COUNT count]",
-    complexity="O(COUNT) for each call",
+    complexity="O(log N + M) for a page of M of N members",
 )
 def sscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])
@@ -213,8 +215,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return [b"0", []]
     options = parse_scan_options(ctx, argv[3:])
-    ctx.require_elements(min(options.count, len(members)), of=(members,))
-    cursor, page = scan(members, cursor, options.count)
+    cursor, page = scan_set_page(ctx, members, cursor, options.count)
     return [b"%d" % cursor, page if options.match is None else list(filter(options.match, page))]
 
 

@@ -1,56 +1,26 @@
-"""What hashes and sorted sets share in Python: a dict that finds its names by CRC-32, for HSCAN and ZSCAN."""
+"""What hashes and sorted sets share in Python: a dict that can undo its changes, and finds its names by CRC-32."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from itertools import chain
-from typing import Any, Final, TypeVar
-from zlib import crc32
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeVar
 
+from raftkv.fast.containers.crc_index import CrcIndexed
 from raftkv.fast.containers.positions import Positions
 from raftkv.fast.containers.undoable import UNDO_SLOTS, Undoable
 
 _Value = TypeVar("_Value")
 
-UNINDEXED_MAX: Final = 256
-"""Up to this size, a query hashes every name."""
-_BUCKET_NAMES: Final = 16
 
-
-class _CrcIndex:
-    """Names in buckets by the leading bits of their CRC-32. Removed names stay in it, so a name can occur twice."""
-
-    __slots__ = ("_buckets", "_shift", "built_for", "count")
-
-    def __init__(self, names: Collection[bytes]) -> None:
-        bits = (len(names) // _BUCKET_NAMES).bit_length()
-        self._shift = 32 - bits
-        self._buckets: list[list[bytes]] = [[] for _ in range(1 << bits)]
-        self.built_for, self.count = len(names), 0
-        self.add(names)
-
-    def add(self, names: Collection[bytes]) -> None:
-        for name in names:
-            self._buckets[crc32(name) >> self._shift].append(name)
-        self.count += len(names)
-
-    def candidates(self, low: int, high: int) -> Iterable[bytes]:
-        return dict.fromkeys(chain.from_iterable(self._buckets[low >> self._shift : (high >> self._shift) + 1]))
-
-
-class Rows(dict[bytes, _Value], Undoable):
-    """A dict that may be changed only through :meth:`set_row`, :meth:`pop` and :meth:`popitem`.
-
-    The first query of a large dict builds an index. That is a cache: no reply depends on it, and it is dropped once the
-    dict has doubled or halved.
-    """
+class Rows(dict[bytes, _Value], Undoable, CrcIndexed):
+    """A dict that may be changed only through :meth:`set_row`, :meth:`pop` and :meth:`popitem`."""
 
     __slots__ = (*UNDO_SLOTS, "_crc_index", "_positions")
 
     def __init__(self, rows: Mapping[bytes, _Value] | Iterable[tuple[bytes, _Value]] = (), /) -> None:
         super().__init__(rows)
         self._log = None
-        self._crc_index: _CrcIndex | None = None
+        self._crc_index = None
         self._positions: Positions | None = None
 
     def __sizeof__(self) -> int:
@@ -105,20 +75,3 @@ class Rows(dict[bytes, _Value], Undoable):
         self._crc_index = None
         self.clear()
         super().update(rows)
-
-    # ---------------------------------------------------------------- by CRC-32
-    def _index_name(self, name: bytes) -> None:
-        if (index := self._crc_index) is not None:
-            index.add((name,))
-            if index.count > 2 * index.built_for:
-                self._crc_index = None
-
-    def names_by_crc(self, low: int, high: int) -> list[bytes]:
-        """Return the names whose CRC-32 is at least ``low`` and below ``high``, in no particular order."""
-        if self._crc_index is not None and 2 * len(self) < self._crc_index.built_for:
-            self._crc_index = None
-        if len(self) <= UNINDEXED_MAX:
-            return [name for name in self if low <= crc32(name) < high]
-        if self._crc_index is None:
-            self._crc_index = _CrcIndex(self)
-        return [name for name in self._crc_index.candidates(low, high) if low <= crc32(name) < high and name in self]

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import count, islice
 from typing import Final
 
+from raftkv.fast.containers.crc_index import CrcIndexed
 from raftkv.fast.containers.undoable import UNDO_SLOTS, Undoable
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects, measure_strings
 from raftkv.util.chunking import CHUNK_SIZE, unique
@@ -23,14 +24,15 @@ _SHARED_NUMBERS: Final = 257
 """The number of small integers (0 to 256) that CPython preallocates."""
 
 
-class IndexedSet(Undoable):
+class IndexedSet(Undoable, CrcIndexed):
     """A set of ``bytes`` with numbered members, iterated in list order. All single-member operations are O(1)."""
 
-    __slots__ = (*UNDO_SLOTS, "_members", "_positions")
+    __slots__ = (*UNDO_SLOTS, "_crc_index", "_members", "_positions")
 
     def __init__(self, members: Iterable[bytes] = ()) -> None:
         """Create a set of ``members`` in their given order, keeping the first of any duplicates."""
         self._log = None
+        self._crc_index = None
         self._members = list(unique(members))
         self._positions: dict[bytes, int] = {}
         numbered = zip(self._members, count(), strict=False)
@@ -57,11 +59,12 @@ class IndexedSet(Undoable):
         self._note(self._drop_last)
         self._positions[member] = len(self._members)
         self._members.append(member)
+        self._index_name(member)
         return True
 
     def update(self, members: Iterable[bytes]) -> int:
         """Add members in order and return the number that were new."""
-        if self._log is not None:
+        if self._log is not None or self._crc_index is not None:
             return sum(IndexedSet.add(self, member) for member in members)
         positions, listed = self._positions, self._members
         before = len(listed)
@@ -99,12 +102,14 @@ class IndexedSet(Undoable):
         members.append(member)
         members[position], members[-1] = member, members[position]
         self._positions[members[-1]], self._positions[member] = len(members) - 1, position
+        self._index_name(member)
 
     def _snapshot(self) -> IndexedSet:
         return IndexedSet.copy(self)
 
     def _restore(self, snapshot: IndexedSet, /) -> None:
         self._members, self._positions = snapshot._members, snapshot._positions
+        self._crc_index = None
 
     # ---------------------------------------------------------------- look-up
     def at(self, position: int) -> bytes:

@@ -26,7 +26,7 @@ enum {
 typedef enum { HASH_TABLE, SET_TABLE, SCORE_TABLE } TableKind;
 
 typedef struct {
-    Tree by_name;  /* the key is the name's CRC-32, so this is also the order of HSCAN and ZSCAN */
+    Tree by_name;  /* the key is the name's CRC-32, so this is also the order of HSCAN, SSCAN and ZSCAN */
     Tree by_order; /* the key is TreeEntry.order: the position in a set, otherwise a sequence number */
     Tree by_score;
     size_t entry_bytes;

@@ -320,6 +320,7 @@ static PyMethodDef SET_METHODS[] = {
     METHOD("add", Set_add, METH_O),
     METHOD("at", Set_at, METH_O),
     METHOD("discard", Table_remove, METH_O),
+    METHOD("names_by_crc", Mapping_names_by_crc, METH_VARARGS),
     METHOD("pop_at", Set_pop_at, METH_O),
     METHOD("slice", Set_slice, METH_FASTCALL),
     METHOD("update", Set_update, METH_O),

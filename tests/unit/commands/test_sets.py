@@ -189,7 +189,7 @@ def test_srandmember_takes_nothing_after_the_count() -> None:
 
 
 # -------------------------------------------------------------------- scan
-@given(st.integers(0, 40), st.integers(1, 15))
+@given(st.integers(0, 600), st.integers(1, 15))
 def test_sscan_returns_every_member_once(size: int, count: int) -> None:
     members = [b"%d" % number for number in range(size)]
     ctx = fresh(*members)
@@ -205,10 +205,9 @@ def test_sscan_returns_every_member_once(size: int, count: int) -> None:
 
 def test_sscan_options() -> None:
     ctx = fresh(b"a1", b"a2", b"b1")
-    assert run(ctx, b"SSCAN s 0 MATCH a*") == [b"0", [b"a2", b"a1"]]
-    assert run(ctx, b"SSCAN s 0 match b* count 1") == [b"2", [b"b1"]]
-    assert run(ctx, b"SSCAN s 2 MATCH b* COUNT 1") == [b"1", []]
-    assert run(ctx, b"SSCAN s 18446744073709551615 COUNT 9223372036854775807") == [b"0", [b"b1", b"a2", b"a1"]]
+    assert run(ctx, b"SSCAN s 0 MATCH a*") == [b"0", [b"a1", b"a2"]]
+    assert run(ctx, b"SSCAN s 0 match b* count 1") == [b"0", [b"b1"]]
+    assert run(ctx, b"SSCAN s 18446744073709551615 COUNT 9223372036854775807") == [b"0", [b"a1", b"a2", b"b1"]]
     assert run(ctx, b"SSCAN none 0 NONSENSE") == [b"0", []]
 
 

@@ -106,8 +106,10 @@ def contents(value):
     """Return everything that can be seen of a container, in every order that it has."""
     mapping = getattr(value, "scores", value)
     if not hasattr(mapping, "names_by_crc"):
-        return len(value), list(value), list(reversed(value)) if hasattr(value, "popleft") else None
+        return len(value), list(value), list(reversed(value))
     windows = [sorted(mapping.names_by_crc(low, low + 2**30)) for low in range(0, 2**32, 2**30)]
+    if not hasattr(mapping, "items"):
+        return len(value), list(value), windows
     by_order = [list(mapping), list(mapping.keys()), list(mapping.values()), list(mapping.items())]
     return len(value), list(value), list(value.items()), by_order, windows
 

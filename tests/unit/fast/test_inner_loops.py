@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.fast.containers import hashes, json_trees, registers, rows, sorted_rows, zsets
+from raftkv.fast.containers import crc_index, hashes, json_trees, registers, sorted_rows, zsets
 from raftkv.fast.containers.registers import REGISTERS
 from tests.unit.examples import examples
 
@@ -125,7 +125,7 @@ def test_the_crc_index_in_python_follows_every_change(is_hash):
     mapping = value if is_hash else value.scores
     for share in (0.9, 0.9, 0.5, 0.05, 0.9):
         for step in range(2500):
-            name = b"%d" % rng.randrange(8 * rows.UNINDEXED_MAX)
+            name = b"%d" % rng.randrange(8 * crc_index.UNINDEXED_MAX)
             if rng.random() < share:
                 _ = value.update({name: b""}) if is_hash else value.add(name, 1)
             else:

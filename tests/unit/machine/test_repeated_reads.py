@@ -10,6 +10,7 @@ from raftkv.commands.registry import Context
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.versions import LATEST
 from tests.repetition import each_once
 
 ELEMENTS = [b"%0200d" % number for number in range(1000)]
@@ -25,7 +26,7 @@ READS = {
 
 
 def apply(machine, kind, commands):
-    entry = header(1000) + encode_group(Group(kind, 0, len(commands), encode_commands(commands)))
+    entry = header(1000, LATEST) + encode_group(Group(kind, 0, len(commands), encode_commands(commands)))
     return machine.apply(machine.index + 1, entry)[0]
 
 

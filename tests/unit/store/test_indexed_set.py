@@ -1,4 +1,4 @@
-"""IndexedSet has the contents of a built-in set and the order of a list, and its scan misses no members."""
+"""IndexedSet has the contents of a built-in set and the order of a list."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.fast import IndexedSet
-from raftkv.store.sets import scan
 
 MEMBERS = [b"%d" % number for number in range(12)]
 members = st.sampled_from(MEMBERS)
@@ -98,54 +97,3 @@ def test_order_is_part_of_equality_and_sets_are_not_hashable() -> None:
 def test_at_beyond_the_end_raises() -> None:
     with pytest.raises(IndexError):
         IndexedSet([b"a"]).at(1)
-
-
-def test_an_undisturbed_scan_returns_each_member_once() -> None:
-    found = IndexedSet(MEMBERS)
-    cursor, seen, calls = 0, list[bytes](), 0
-    while True:
-        cursor, page = scan(found, cursor, 5)
-        seen += page
-        calls += 1
-        if not cursor:
-            break
-    assert sorted(seen) == sorted(MEMBERS)
-    assert calls == 3
-    assert scan(IndexedSet(), 0, 10) == (0, [])
-    assert scan(found, 2**64 - 1, 3) == (9, MEMBERS[:8:-1])
-
-
-@given(
-    start=st.lists(members, min_size=1, unique=True),
-    rounds=st.lists(st.tuples(st.integers(1, 4), changes), min_size=1, max_size=15),
-)
-def test_scan_returns_every_member_that_is_present_throughout(
-    start: list[bytes], rounds: list[tuple[int, list[tuple[str, bytes]]]]
-) -> None:
-    found = IndexedSet(start)
-    stayed, seen, cursor = set(found), set[bytes](), 0
-    for turn in range(10_000):
-        count, steps = rounds[turn] if turn < len(rounds) else (1, [])
-        cursor, page = scan(found, cursor, count)
-        assert len(page) <= count
-        assert set(page) <= set(found)
-        seen |= set(page)
-        if not cursor:
-            break
-        for what, member in steps:
-            change(found, what, member)
-            stayed &= set(found)
-    else:
-        pytest.fail("the scan did not end")
-    assert stayed <= seen
-
-
-def test_forward_scan_would_miss_a_member() -> None:
-    """A scan in list order misses a member that was present throughout, which is why :func:`scan` runs
-    backwards.
-    """
-    found = IndexedSet([b"a", b"b", b"c"])
-    first_page = [found.at(0)]
-    found.discard(b"a")
-    second_page = [found.at(at) for at in range(1, len(found))]
-    assert b"c" not in first_page + second_page
