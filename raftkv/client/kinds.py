@@ -53,6 +53,12 @@ def full_name(argv: Sequence[bytes]) -> bytes:
     return name + b"|" + argv[1].upper() if name in _CONTAINERS and len(argv) > 1 else name
 
 
+def sets_eviction_policy(argv: Sequence[bytes]) -> bool:
+    """Return whether ``argv`` sets ``maxmemory-policy``, which a node on its own would do for one shard."""
+    is_config_set = [*map(bytes.upper, argv[:2])] == [b"CONFIG", b"SET"]
+    return is_config_set and any(name.lower().replace(b"_", b"-") == b"maxmemory-policy" for name in argv[2::2])
+
+
 def kind_of(argv: Sequence[bytes]) -> RequestKind:
     """Return the request kind of ``argv``, which determines whether it may be retried.
 

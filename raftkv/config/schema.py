@@ -327,7 +327,8 @@ class SettingsSchema:
     notify_keyspace_events: str = _setting(
         "",
         Name("[KEg$lshzxetdnmA]*", "some of the letters KEg$lshzxetdnmA", optional=True),
-        "Publish keyspace notifications to this node's subscribers, as in Redis. Adds overhead to every write.",
+        "Publish keyspace notifications, as in Redis. Adds overhead to every write. CONFIG SET changes it on all nodes "
+        "of all shards.",
         runtime=True,
     )
     pubsub_output_buffer_limit: int = _setting(

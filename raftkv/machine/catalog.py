@@ -1,4 +1,4 @@
-"""The catalog: the users, loaded scripts, functions, index definitions, hooks and history rules that all shards share.
+"""The catalog: the users, loaded scripts, functions, index definitions, hooks, history rules and settings of all shards.
 
 Shard 0 orders every change and numbers the results by revision. The other shards log copies, and never go back to an
 older revision. The definitions themselves stay where an unsharded cluster keeps them, so this component holds little
@@ -33,6 +33,7 @@ from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.machine.runner import Runner
+from raftkv.machine.settings import KeyspaceSettings, Setting
 from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transactions import TransactionState
@@ -110,13 +111,29 @@ class Version10Copy(ExtendedCopy, frozen=True, tag=True):
     """A copy with definitions that earlier releases would misread. They refuse this type."""
 
 
-Order: TypeAlias = Run | AddScripts | CacheScript | Copy | ExtendedCopy | Version10Copy
+class Version11Copy(Version10Copy, frozen=True, tag=True):
+    """A copy that also sets the settings of the keyspace, of which any other full copy has none."""
+
+    settings: dict[str, Setting] = {}
+
+
+AnyCopy: TypeAlias = Copy | ExtendedCopy | Version10Copy | Version11Copy
+Order: TypeAlias = Run | AddScripts | CacheScript | AnyCopy
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 
 def catalog_group(order: Order) -> Group:
     """Build the log record of an order."""
     return control_group(CATALOG, encode_msgpack(order))
+
+
+@versioned
+def _decode_order(_context: Context, args: Argv) -> Order:
+    try:
+        order: Order = _DECODER.decode(args[0] if len(args) == 1 else b"")
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise CommandError(_UNREADABLE) from None
+    return order
 
 
 class Content(NamedTuple):
@@ -129,6 +146,7 @@ class Content(NamedTuple):
     functions: list[tuple[bytes, bytes]]
     indexes: list[list[AnyDefinition]]
     extensions: dict[bytes, bytes]
+    settings: dict[str, Setting]
     needs_version_10: bool = False
 
     def orders_after(self, base: Content | None) -> Iterator[AddScripts | Copy]:
@@ -146,6 +164,9 @@ class Content(NamedTuple):
         if piece or known is None:
             yield AddScripts(self.generation, piece)
         copy = self._copy_after(base)
+        if self.settings != ({} if base is None else base.settings):
+            yield Version11Copy(**asdict(copy), extensions=self.extensions, settings=self.settings)
+            return
         has_more_databases = len(self.indexes) > DATABASES
         is_new = has_more_databases or _has_version_10_index(copy)
         is_extended = is_new or self.extensions != ({} if base is None else base.extensions)
@@ -200,6 +221,7 @@ class Host(Protocol):
     keyspace: Keyspace
     runner: Runner
     users: Users
+    settings: KeyspaceSettings
     shards: ShardState
     transactions: TransactionState
 
@@ -216,7 +238,9 @@ class Catalog:
     def revision(self) -> int:
         """The revision that this shard has. It is 0 until a new shard has received its first copy."""
         host = self._host
-        return 1 + self._state.changes + host.users.table.revision if host.shards.number == 0 else self._state.changes
+        if host.shards.number != 0:
+            return self._state.changes
+        return 1 + self._state.changes + host.users.table.revision + host.settings.revision
 
     @property
     def generation(self) -> int:
@@ -235,6 +259,7 @@ class Catalog:
             functions,
             [definitions_of(database.collections) for database in keyspace.databases],
             shared_definitions(keyspace),
+            self._host.settings.table,
             has_version_10_schema(keyspace) or History.find(keyspace) is not None,
         )
 
@@ -244,10 +269,7 @@ class Catalog:
             self._state = _State()
 
     def apply(self, context: Context, args: Argv) -> Reply:
-        try:
-            order: Order = _DECODER.decode(args[0] if len(args) == 1 else b"")
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            raise CommandError(_UNREADABLE) from None
+        order = _decode_order(context, args)
         if isinstance(order, CacheScript):
             return self._cache_script(context, order)
         number = self._host.shards.number
@@ -346,6 +368,8 @@ class Catalog:
             _set_indexes(keyspace, database, wanted)
         if order.functions is not None:
             keyspace.library.set_functions(dict(order.functions))
+        if isinstance(order, Version11Copy) or order.base is None:
+            self._host.settings.replace(keyspace, order.settings if isinstance(order, Version11Copy) else {})
         self._state.changes = order.revision
         if order.users is not None:
             self._host.users.replace(order.users)

@@ -85,6 +85,7 @@ from raftkv.machine.sessions import (
     Sessions,
     reply_pair,
 )
+from raftkv.machine.settings import SETTINGS, KeyspaceSettings
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.remainder import Remainder
@@ -258,6 +259,7 @@ class StateMachine:
         self.components[SHARDS] = self.shards = ShardState(self)
         self.components[SESSIONS] = SessionControl(lambda: self.sessions)
         self.components[TRANSACTIONS] = self.transactions = TransactionState(self)  # it is restored after the slots
+        self.components[SETTINGS] = self.settings = KeyspaceSettings(self.memory, lambda: bool(self.shards.number))
         self.components[CATALOG] = self.catalog = Catalog(self)
         self.components[LINEAGE] = self.lineage = LineageState()
         self._group: Group | None = None
@@ -468,6 +470,8 @@ class StateMachine:
             self.verifier.after_entry(self.index, self.blocked.checksum + checksum)
         if self.origins.local_results:
             self.origins.finish(is_computed=context.has_run_lua or bool(keyspace.write_hash))
+        if self.settings.has_changed:
+            self.settings.announce()
         return results
 
     def _run_groups(

@@ -43,6 +43,9 @@ MEMORY: Final = b"memory"
 NONE: Final = b"NONE"
 ANY: Final = b"ANY"
 EXPIRING: Final = b"EXPIRING"
+KEYSPACE_POLICY: Final = b"keyspace_policy"
+"""The setting that holds the eviction policy of all shards. It does not replace a node's own policy ``tier``."""
+_POLICY: Final = b"maxmemory_policy"
 _decode_job_limits: Final = msgspec.msgpack.Decoder(BranchLimits | None).decode
 
 
@@ -188,13 +191,22 @@ class MemoryState:
                     self._set_ceiling(None)
                 return context.index
             case [b"SET", *pairs] if len(pairs) % 2 == 0:
-                revision_before = self.revision
-                self._set(self.settings | dict(zip(pairs[::2], pairs[1::2], strict=True)))
-                if self.revision != revision_before:
-                    self._set_ceiling(None)  # the ceiling was derived from the old limit and policy
-                    self._drop_unused_job_limits(context.keyspace)
+                changes = dict(zip(pairs[::2], pairs[1::2], strict=True))
+                self._change(context.keyspace, changes | {KEYSPACE_POLICY: b""} if _POLICY in changes else changes)
                 return context.index
         raise _unknown_order(args)
+
+    def follow_keyspace_policy(self, keyspace: Keyspace, policy: str | None) -> None:
+        """Take the policy of all shards in place of this shard's, unless that is ``tier``. None removes both."""
+        if self.settings.get(_POLICY) != b"tier":
+            self._change(keyspace, {_POLICY: b"", KEYSPACE_POLICY: (policy or "").encode()})
+
+    def _change(self, keyspace: Keyspace, changes: dict[bytes, bytes]) -> None:
+        revision_before = self.revision
+        self._set(self.settings | changes)
+        if self.revision != revision_before:
+            self._set_ceiling(None)  # the ceiling was derived from the old limit and policy
+            self._drop_unused_job_limits(keyspace)
 
     def _set(self, settings: Mapping[bytes, bytes]) -> None:
         self.settings = {name: value for name, value in sorted(settings.items()) if value}

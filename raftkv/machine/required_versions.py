@@ -27,6 +27,7 @@ from raftkv.machine.memory import MEMORY
 from raftkv.machine.plugins import PLUGINS
 from raftkv.machine.quarantine import QUARANTINE
 from raftkv.machine.sessions import SENT, SESSIONS
+from raftkv.machine.settings import SETTINGS
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, limits_replies
 from raftkv.protocol.parser import parse_commands
@@ -58,6 +59,7 @@ _COMPONENTS: Final = {
     SESSIONS: _PROXY_SESSIONS,
     TRANSACTIONS: VersionRequirement(V10, "a transaction across slots"),
     LINEAGE: VersionRequirement(V11, "a timeline"),
+    SETTINGS: VersionRequirement(V11, "a setting of the whole keyspace"),
     PLUGINS: VersionRequirement(V9, "a plugin"),
     DATABASE_USE: VersionRequirement(V10, "more than 16 databases, or a claim of one"),
 }

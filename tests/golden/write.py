@@ -84,6 +84,7 @@ from raftkv.machine.memory import ceiling_group, evict_group, full_group, jobs_g
 from raftkv.machine.modes import modes_group
 from raftkv.machine.plugins import PLUGINS, load_group
 from raftkv.machine.sessions import RENEW, RESULT, SENT, SESSIONS, Sessions
+from raftkv.machine.settings import configure_group
 from raftkv.machine.shards import orders
 from raftkv.machine.shards import transaction_orders as two_phase
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
@@ -926,6 +927,14 @@ def write_run_as_version_9(path: Path) -> None:
     path.write_bytes(header(STAMP_MS, V10) + encode_group(catalog.catalog_group(order)))
 
 
+def write_settings_orders(path: Path) -> None:
+    change = configure_group({"notify_keyspace_events": "KEA", "maxmemory_policy": "allkeys-lru"})
+    machine = StateMachine()
+    machine.apply(1, header(STAMP_MS, V11) + encode_group(change))
+    (*_, copy) = machine.catalog.content()._replace(revision=9).orders_after(None)
+    path.write_bytes(header(STAMP_MS, V11) + encode_group(change) + encode_group(catalog.catalog_group(copy)))
+
+
 def read_catalog_orders(path: Path) -> Any:
     """Apply the orders on shard 0 and on another shard. Each refuses those meant for the other."""
     found = []
@@ -936,6 +945,12 @@ def read_catalog_orders(path: Path) -> Any:
         content = machine.catalog.content()._asdict() | {"scripts": [*machine.keyspace.library.scripts.values()]}
         if not content["needs_version_10"]:
             del content["needs_version_10"]
+        if not content["settings"]:
+            del content["settings"]
+        else:
+            content["parts"] = {
+                name: machine.components[name.encode()].packed().hex() for name in ("settings", "memory")
+            }
         hooks = {"hooks": _hooks(machine)} if content.pop("extensions") else {}
         found.append({"packed": machine.catalog.packed().hex(), **msgspec.to_builtins(content), **hooks})
     return found
@@ -1087,6 +1102,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V10}", lambda path: write_extended_copy(path, version_10_machine())
     yield f"catalog-{V10}-run", write_run_as_version_9
     yield f"catalog-{V10}-search", lambda path: write_extended_copy(path, search_machine())
+    yield f"catalog-{V11}", write_settings_orders
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     piloted = founded.changed(SetDesired((("n1", "h1:1"), ("n4", "h4:4")))).changed(Permit("n2", "boot"))

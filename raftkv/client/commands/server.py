@@ -98,7 +98,7 @@ class ServerCommands(Caller[T]):
         return self._call("CONFIG", "GET", *patterns, shape=report)
 
     def config_set(self, name: str, value: Word) -> bool:
-        """Change a setting of the serving node. Memory settings are replicated to all nodes."""
+        """Change a setting of the serving node, a memory setting of its shard, or notifications or eviction everywhere."""
         return self._call("CONFIG", "SET", name, value, shape=is_ok)
 
     def slowlog_get(self, count: int | None = None) -> list[Any]:

@@ -1,4 +1,6 @@
-"""Apply did not limit the cold values of a single command, so the client's node refused it before the log."""
+"""Apply did not limit the cold values of a single command, so the client's node refused it before the log. The catalog had
+no settings.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,16 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, Decide, Prepare, decode_order
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
+from raftkv.server.catalog import control
 from raftkv.server.client_state import PendingRequest
 from raftkv.server.writes import screening
 from raftkv.server.writes.screening import RETURNING_WRITES, without_refused
 from raftkv.store.database.loads import too_much_cold_data
+
+
+@replaces(control._has_settings)
+def _has_no_settings(_version: int) -> bool:
+    return False
 
 
 @replaces(screening.screen_cold_values)

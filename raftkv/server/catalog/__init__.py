@@ -1,4 +1,4 @@
-"""Keeps users, loaded scripts, functions and index definitions the same on all shards (:mod:`raftkv.machine.catalog`).
+"""Keeps users, loaded scripts, functions, indexes and settings the same on all shards (:mod:`raftkv.machine.catalog`).
 
 service    ``node.catalog``, the interface for the rest of the server
 control    the protocol, which does no I/O, so the simulator runs it too

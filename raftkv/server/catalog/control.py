@@ -17,13 +17,15 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError
-from raftkv.machine.catalog import LOCKS_HELD, AddScripts, Copy, ExtendedCopy, Order, Run, Version10Copy, catalog_group
+from raftkv.machine.catalog import LOCKS_HELD, AddScripts, AnyCopy, Order, Run, catalog_group
+from raftkv.machine.settings import Changes, configure_group
 from raftkv.machine.shards.locks import EVERYTHING
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.rules import versioned
 from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
+from raftkv.versions import V11
 
 CALL_S: Final = 10.0
 """The timeout of a request to another shard."""
@@ -54,15 +56,22 @@ class _Publish(Struct):
 
 
 class _Install(Struct):
-    order: AddScripts | Copy | ExtendedCopy | Version10Copy | None
+    order: AddScripts | AnyCopy | None
 
 
 _RUN: Final = Method[Run, bytes]("catalog.run", Run, bytes, repeatable=False)
 _READ_USERS: Final = Method[bool, UserTable]("catalog.read_users", bool, UserTable)
 _CHANGE_USERS: Final = Method[_UserChange, int]("catalog.change_users", _UserChange, int, repeatable=False)
+_CONFIGURE: Final = Method[Changes, int]("catalog.configure", Changes, int, repeatable=False)
 _PUBLISH: Final = Method[_Publish, bool]("catalog.publish", _Publish, bool)
 _INSTALL: Final = Method[_Install, int]("catalog.install", _Install, int)
 _CONFIRM: Final = Method[bool, None]("catalog.confirm", bool, None)
+
+
+@versioned
+def _has_settings(_version: int) -> bool:
+    """Return whether a shard of this cluster version can log the settings of the keyspace."""
+    return True
 
 
 class CatalogControl:
@@ -75,6 +84,7 @@ class CatalogControl:
         """``confirm_users`` calls back once every member of this shard enforces the users committed so far."""
         self._replica = replica = shards.replica
         self._rpc = rpc = shards.rpc
+        self._view = shards.view
         self._begin_turn = shards.turns.begin
         self._catalog = replica.machine.catalog
         self._publisher = Publisher(
@@ -85,6 +95,7 @@ class CatalogControl:
         rpc.register_steps(_RUN, self._serve_run)
         rpc.register_steps(_READ_USERS, self._serve_read_users)
         rpc.register_steps(_CHANGE_USERS, self._serve_change_users)
+        rpc.register_steps(_CONFIGURE, self._serve_configure)
         rpc.register_steps(_PUBLISH, self._serve_publish)
         rpc.register_steps(_INSTALL, self._serve_install)
         rpc.register(_CONFIRM, lambda _request, done: confirm_users(done))
@@ -115,6 +126,26 @@ class CatalogControl:
     async def change_users(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
         """Commit a change on shard 0. The arguments and the result are those of :func:`change_group`."""
         return await self._call(0, _CHANGE_USERS, _UserChange(seen, actor, dict(users)))
+
+    async def configure(self, changes: Changes) -> bool:
+        """Commit settings of the keyspace, also in an unsharded cluster. Return False, without doing so, if a shard could
+        not copy them: that would hold back all later changes there.
+        """
+        replica = self._replica
+        await replica.version_barrier(V11)
+        if not _has_settings(replica.machine.cluster_version):
+            return False
+        if replica.state.number is None:
+            await self._serve_configure(changes)
+            return True
+        for shard in replica.state.directory.live_shards:
+            known = self._view.cluster_version(shard.number)
+            if shard.state != "joining" and not (known and _has_settings(known)):
+                description = await self._call(shard.number, DESCRIBE, None)
+                if not _has_settings(description.report.status.cluster_version):
+                    return False
+        await self._call(0, _CONFIGURE, changes)
+        return True
 
     async def publish(self, *, users: bool) -> None:
         """Wait until every shard has the changes so far and, with ``users``, every node enforces them."""
@@ -185,6 +216,9 @@ class CatalogControl:
 
     async def _serve_change_users(self, change: _UserChange) -> int:
         return int(await self._replica.commit_group(change_group(change.seen, change.actor, change.users)))
+
+    async def _serve_configure(self, changes: Changes) -> int:
+        return int(await self._replica.commit_group(configure_group(changes)))
 
     async def _serve_publish(self, request: _Publish) -> bool:
         replica = self._replica

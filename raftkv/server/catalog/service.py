@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
+from raftkv.machine.settings import Changes
 from raftkv.machine.users import UserTable
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import AclReplicator
@@ -49,6 +50,10 @@ class CatalogService(Component):
 
     async def change_users(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
         return await self._shards.spawn(self._control.change_users(seen, actor, users))
+
+    async def configure(self, changes: Changes) -> bool:
+        """See :meth:`CatalogControl.configure`."""
+        return await self._shards.spawn(self._control.configure(changes))
 
     async def publish(self, *, users: bool) -> None:
         await self._shards.spawn(self._control.publish(users=users))

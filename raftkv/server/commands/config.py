@@ -1,21 +1,32 @@
 """CONFIG: read and change this node's settings, using the names and formats that Redis tools expect.
 
 Names, validation and messages come from :mod:`raftkv.config`. A change applies only to this node and lasts until the
-node stops; the settings file and environment are not modified. Memory settings are the exception: they are cluster-wide
-(:mod:`raftkv.server.commands.memory_settings`). Secrets are never shown, not even whether they are set.
+node stops; the settings file and environment are not modified. The exceptions are the memory settings, which cover a
+shard (:mod:`raftkv.server.commands.memory_settings`), and those that cover the whole keyspace
+(:mod:`raftkv.server.commands.keyspace_settings`). Secrets are never shown, not even whether they are set.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
 from raftkv.config import IGNORED_REDIS_SETTINGS, SETTINGS, Settings, change_all, view
-from raftkv.errors import CommandError, ConfigError
+from raftkv.errors import CommandError, ConfigError, PartialError, RaftKVError
+from raftkv.machine.settings import Changes
 from raftkv.protocol.replies import OK, Reply
+from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
+from raftkv.server.commands.keyspace_settings import (
+    can_stay_local,
+    is_keyspace_wide,
+    keyspace_values,
+    keyspace_view,
+    policy_for_all,
+)
 from raftkv.server.commands.memory_settings import (
     changes_nothing,
     is_shared,
@@ -23,7 +34,7 @@ from raftkv.server.commands.memory_settings import (
     shared_values,
     shared_view,
 )
-from raftkv.server.context import ServerContext
+from raftkv.server.context import Node, ServerContext
 
 _config_command = partial(command, flags="admin noscript loading stale", group="server", scope="server")
 
@@ -45,7 +56,7 @@ def config_get(context: ServerContext, argv: Argv) -> Reply:
         actual["cluster-enabled"] = "no"
     return {
         name.encode(): b"" if name in secret else value.encode()
-        for name, value in (view(node.settings) | shared_view(node) | actual).items()
+        for name, value in (view(node.settings) | shared_view(node) | keyspace_view(node) | actual).items()
         if any(match(name.encode()) for match in matches)
     }
 
@@ -70,7 +81,7 @@ def _is_noop_on_immutable(settings: Settings, name: str, value: str) -> bool:
     arity=-4,
     since="2.0.0",
     syntax="parameter value [parameter value ...]",
-    summary="Change this node's settings until it stops. Memory settings change on all nodes and persist.",
+    summary="Change this node's settings until it stops. Memory settings and keyspace notifications are replicated, and persist.",
     complexity="O(N) with N the number of settings given",
 )
 def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
@@ -78,25 +89,55 @@ def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
         raise CommandError("wrong number of arguments for 'config|set' command")
     words = [word.decode("utf-8", "replace") for word in argv[2:]]
     pairs = list(zip(words[::2], words[1::2], strict=True))
-    settings = context.node.settings
-    changes = [pair for pair in pairs if not (is_shared(pair[0]) or _is_noop_on_immutable(settings, *pair))]
+    node = context.node
+    own = [
+        (name, value)
+        for name, value in pairs
+        if not (is_shared(name) or is_keyspace_wide(name) or _is_noop_on_immutable(node.settings, name, value))
+    ]
     try:
-        settings = change_all(settings, changes)
-        shared = shared_values(context.node, [pair for pair in pairs if is_shared(pair[0])])
+        change_all(node.settings, own)
+        memory = shared_values(node, [pair for pair in pairs if is_shared(pair[0])])
+        keyspace = keyspace_values(node, [pair for pair in pairs if is_keyspace_wide(pair[0])])
     except ConfigError as error:
         raise CommandError(error.message) from None
-    if shared and (context.may_block or not changes_nothing(context.node, shared)):
-        return _set_for_all(context, shared, changes)
-    context.node.change_settings(settings)
+    # A transaction cannot wait for the log, so it may set only what needs no entry.
+    needs_entry = (memory and not changes_nothing(node, memory)) or not can_stay_local(node, keyspace)
+    if needs_entry or (context.may_block and (memory or keyspace)):
+        return _set_for_all(context, memory, keyspace, own)
+    _set_locally(node, own, keyspace)
     return OK
 
 
-async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list[tuple[str, str]]) -> Reply:
-    """Carry out a CONFIG SET that includes cluster-wide settings (``shared``). These are replicated first, because
-    replication can fail. The settings local to this node (``own``) are applied afterwards.
+def _set_locally(node: Node, own: list[tuple[str, str]], keyspace: Changes) -> None:
+    unlogged = [(name, value) for name, value in keyspace.items() if value is not None]
+    node.change_settings(change_all(node.settings, own + unlogged))
+
+
+async def _set_for_all(
+    context: ServerContext, memory: dict[str, str], keyspace: Changes, own: list[tuple[str, str]]
+) -> Reply:
+    """Carry out a CONFIG SET that includes replicated settings. These come first, because replication can fail. The
+    settings local to this node (``own``) are applied afterwards, with those of the keyspace if the cluster version is too
+    low to log them.
     """
-    await replicate_settings(context.node, shared)
-    context.node.change_settings(change_all(context.node.settings, own))
+    node, for_all = context.node, keyspace | policy_for_all(context, memory)
+    if memory:
+        await replicate_settings(node, memory)
+    try:
+        is_logged = bool(for_all) and await node.catalog.configure(for_all)
+    except RaftKVError as error:
+        if not memory:
+            raise
+        raise PartialError(
+            f"the memory settings have changed on this shard, but the rest may not have; repeat the command: {error}"
+        ) from None
+    _set_locally(node, own, {} if is_logged else keyspace)
+    if is_logged:
+        if node.catalog.enabled:
+            await node.catalog.publish(users=False)
+        with suppress(RaftKVError):  # the change is committed, although CONFIG GET on this node may lag
+            await completed(node.replicator.read_barrier)
     return OK
 
 

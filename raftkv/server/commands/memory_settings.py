@@ -18,13 +18,14 @@ started with.
 """
 
 
-def _normalize(name: str) -> str:
+def normalize(name: str) -> str:
+    """Return the name of a setting as the schema spells it."""
     return name.lower().replace("-", "_")
 
 
 def is_shared(name: str) -> bool:
     """Return whether ``name``, in any spelling, is a cluster-wide setting."""
-    return _normalize(name) in CLUSTER_WIDE
+    return normalize(name) in CLUSTER_WIDE
 
 
 def shared_view(node: Node) -> dict[str, str]:
@@ -39,7 +40,7 @@ def shared_values(node: Node, pairs: Sequence[tuple[str, str]]) -> dict[str, str
     """Validate the name-value pairs and return them in the form stored in the log. Raises ConfigError."""
     checked = change_all(node.settings, [pair for pair in pairs if pair[1].lower() != RESET_VALUE])
     return {
-        _normalize(name): "" if value.lower() == RESET_VALUE else str(getattr(checked, _normalize(name)))
+        normalize(name): "" if value.lower() == RESET_VALUE else str(getattr(checked, normalize(name)))
         for name, value in pairs
     }
 

@@ -26,6 +26,7 @@ from raftkv.protocol.parser import parse_commands
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction, selects_branch
+from raftkv.server.commands.keyspace_settings import is_keyspace_wide
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.connections.host import ConnectionHost
@@ -227,7 +228,8 @@ def needs_leader(node: ConnectionHost, client: Client, resolved: ResolvedCommand
         if command.full_name in KILLS:  # catching up would wait for the script
             return False
         if command.full_name == "CONFIG SET":
-            return any(is_shared(name.decode(errors="replace")) for name in resolved.argv[2::2])
+            names = (name.decode(errors="replace") for name in resolved.argv[2::2])
+            return any(is_shared(name) or is_keyspace_wide(name) for name in names)
         return command.full_name in _CLUSTER_WIDE_COMMANDS or _is_ordered(client, command)
     return ends_transaction(resolved) and any(
         _is_ordered(client, item.command) for item in (resolved, *client.transaction)

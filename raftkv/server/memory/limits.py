@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.config import CLUSTER_WIDE, TIER_POLICY, ConfigError, Settings, change
+from raftkv.machine.memory import KEYSPACE_POLICY
 from raftkv.store.jobs import table_share
 from raftkv.util.setting_types import GIB, MIB, MemoryLimit
 
@@ -27,6 +28,8 @@ _STOCK: Final = Settings()
 
 def effective_settings(own: Settings, overrides: Mapping[bytes, bytes]) -> Settings:
     """Return a node's ``own`` settings, overridden by the cluster-wide values from CONFIG SET."""
+    if KEYSPACE_POLICY in overrides and own.maxmemory_policy != TIER_POLICY:
+        overrides = {b"maxmemory_policy": overrides[KEYSPACE_POLICY], **overrides}
     for name in CLUSTER_WIDE:
         if value := overrides.get(name.encode()):
             with suppress(ConfigError):  # a value that only a later version understands

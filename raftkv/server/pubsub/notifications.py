@@ -8,6 +8,7 @@ from raftkv.commands.events import EVICTED, EXPIRED, NEW
 from raftkv.config import Settings
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.settings import NOTIFICATIONS
 from raftkv.server.client_state import ContainedObserver
 from raftkv.server.pubsub.service import PubSub
 from raftkv.server.runtime import Component
@@ -27,10 +28,16 @@ class Notifications(Component):
         self._enabled = frozenset[str]()
         self._notifier = KeyspaceNotifier(lambda: machine.keyspace, self._publish)
         self._events = ContainedObserver(self._notifier)
+        self._own = ""
+        machine.settings.on_change = self._enable
 
     def apply_settings(self, settings: Settings) -> None:
+        self._own = settings.notify_keyspace_events
+        self._enable()
+
+    def _enable(self) -> None:
         """Enable the event classes given in ``notify-keyspace-events``."""
-        chosen = frozenset(settings.notify_keyspace_events)
+        chosen = frozenset(self._machine.settings.get(NOTIFICATIONS, self._own))
         self._enabled = chosen | _ALL if "A" in chosen else chosen
         classes = self._enabled & {*_ALL, NEW}
         wanted = bool(classes and self._enabled & {"K", "E"})

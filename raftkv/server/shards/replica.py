@@ -125,9 +125,9 @@ class Replica:
         """Wait until the local state is current, and return the leader's time in ms."""
         return Operation(self.read_barrier)
 
-    def version_barrier(self) -> Operation[int]:
-        """Like :meth:`barrier`, but also raise the cluster version to the one that sharding needs, if the members allow."""
-        return Operation(partial(version_barrier, self.machine, V7, self.read_barrier, self.submit))
+    def version_barrier(self, wanted: int = V7) -> Operation[int]:
+        """Like :meth:`barrier`, but also raise the cluster version to ``wanted``, if the members allow."""
+        return Operation(partial(version_barrier, self.machine, wanted, self.read_barrier, self.submit))
 
     def read_disk(self, read: Callable[[], list[bytes]]) -> Operation[list[bytes]]:
         return Operation(lambda done: self.run_blocking(read, done))

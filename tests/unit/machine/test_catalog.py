@@ -5,6 +5,7 @@ from raftkv.commands.scripts.runtime import digest_of
 from raftkv.machine import catalog
 from raftkv.machine.batch import TXN, encode_group, header
 from raftkv.machine.catalog import CacheScript, Run, catalog_group
+from raftkv.machine.settings import configure_group
 from raftkv.machine.shards.orders import Enlist, Stage, order_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, one_line
@@ -40,7 +41,9 @@ def test_a_shard_follows_changes_across_restarts_and_ignores_late_copies(monkeyp
         lambda: change(home, "JSON.INDEX", "ADD", "people", "$.age", database=3),
         lambda: [change(home, "SCRIPT", "FLUSH"), change(home, "SCRIPT", "LOAD", "return 4")],
         lambda: change(home, "JSON.INDEX", "DEL", "people", database=3),
+        lambda: home.apply(configure_group({"notify_keyspace_events": "KEA"})),
         lambda: change(home, "FUNCTION", "FLUSH"),
+        lambda: home.apply(configure_group({"notify_keyspace_events": None})),
     ):
         step()
         home.restart()

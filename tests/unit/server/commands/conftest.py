@@ -23,6 +23,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.alarms import Alarms
 from raftkv.machine.memory import MemoryState
 from raftkv.machine.runner import Runner
+from raftkv.machine.settings import KeyspaceSettings
 from raftkv.protocol.encoder import encode
 from raftkv.replicator import Compacted, DiskStatus, MembershipChange, OpenSnapshot, PeerStatus, ReplicationStatus
 from raftkv.server.access import AccessControl
@@ -180,6 +181,7 @@ class FakeMachine:
         self.keyspace = Keyspace()
         self.alarms = Alarms()
         self.memory = MemoryState(Runner())
+        self.settings = KeyspaceSettings(self.memory, lambda: False)
         self.eventual: tuple[int, ...] = ()
         self.cluster_version = 3
         self.shards = SimpleNamespace(number=None)
