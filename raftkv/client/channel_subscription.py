@@ -21,6 +21,8 @@ Handler: TypeAlias = Callable[[dict[str, Any]], Any]
 """A function that is called with each message of one channel or pattern."""
 
 PING: Final = b"ping"
+_WHOLE_KEYSPACE: Final = b"RAFT.KEYSPACE"
+"""With ALL, the node also subscribes to the keyspace notifications of the other shards."""
 RELOCATE_S: Final = 0.01
 """The pause before a shard channel is looked up again, so that disagreeing nodes cause no busy loop."""
 SUBSCRIBE_COMMAND: Final = {
@@ -53,6 +55,13 @@ class ChannelCommand:
             return [self]
         self.parts = [replace(self, targets={name: handler}) for name, handler in self.targets.items()]
         return self.parts
+
+    @property
+    def may_notify(self) -> bool:
+        """Whether it may subscribe to keyspace notifications. The node looks closer."""
+        if self.name == b"psubscribe":
+            return any(name[:1] in b"_*?[\\" for name in self.targets)
+        return self.name == b"subscribe" and any(name.startswith(b"__key") for name in self.targets)
 
     def is_settled(self) -> bool:
         """Return whether the command, or each of its parts, has been confirmed or has failed."""
@@ -111,6 +120,9 @@ class ChannelState(Link):
         while self._unsent:
             command = self._unsent.popleft()
             if not command.done:
+                if command.may_notify:
+                    self._unconfirmed.append(ChannelCommand(_WHOLE_KEYSPACE))
+                    requests.append([_WHOLE_KEYSPACE, b"ALL"])
                 self._unconfirmed.append(command)
                 requests.append([command.name, *command.targets])
         return requests
@@ -141,6 +153,9 @@ class ChannelState(Link):
 
     def _on_plain_reply(self, command: ChannelCommand, reply: Any) -> None:
         """Handle the reply to a PING, or an error. Even an error reply to a keepalive shows that the node is alive."""
+        if command.name == _WHOLE_KEYSPACE:  # a node that refuses it still reports on its own shard
+            self._unconfirmed.popleft()
+            return
         if command.name == READ_MAP[0]:
             self._load_map(reply)
         elif command.name == b"ssubscribe" and reply.code in {"MOVED", "CROSSSLOT"}:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -20,7 +19,7 @@ from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
-from raftkv.server.client_state import CHANNEL, PATTERN, SOCKET_BYTES, ResolvedCommand, SubscriptionType
+from raftkv.server.client_state import SOCKET_BYTES, ResolvedCommand
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
@@ -30,7 +29,6 @@ from raftkv.server.connections import (
     Dispatcher,
     MovedError,
     Special,
-    authorize,
     blocking_timeout_ms,
     close_if_disconnected,
     exec_across_slots,
@@ -47,7 +45,7 @@ from raftkv.server.proxy.paths import Lanes, ShardPaths, WritesInFlight
 from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
-from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
+from raftkv.server.proxy.subscriptions import RemoteSubscriptions, asks_for_notifications
 from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
 from raftkv.store.slots import key_slot
 
@@ -281,9 +279,8 @@ class ProxyDispatcher(Dispatcher):
                 return lambda item: self._remote_subscriptions.subscribe(item.argv[1:])
             case "SUNSUBSCRIBE":
                 return lambda item: self._remote_subscriptions.unsubscribe(item.argv[1:])
-            case "SUBSCRIBE" | "PSUBSCRIBE":
-                notifies = partial(may_notify, _kind_of(resolved))
-                return self._subscribe if any(map(notifies, resolved.argv[1:])) else None
+            case _ if asks_for_notifications(resolved):
+                return partial(self._remote_subscriptions.subscribe_on_all, self.connection)
             case name if name == _SCRIPT_LOAD:
                 return self._load_script
             case "CLIENT UNBLOCK":
@@ -357,16 +354,6 @@ class ProxyDispatcher(Dispatcher):
                     raise
         return await self._transactions.watch(self._sender, resolved.argv)
 
-    async def _subscribe(self, resolved: ResolvedCommand) -> Reply:
-        """Subscribe to keyspace notifications: first on the other shards, and then here."""
-        subscriptions, kind = self._remote_subscriptions, _kind_of(resolved)
-        with subscriptions.expecting([(kind, name) for name in resolved.argv[1:]]):
-            with suppress(RaftKVError):  # a shard that is down has nothing to report
-                await subscriptions.synchronize()
-            authorize(self.node, self.client, resolved)  # its permissions may have changed
-            reply = self.connection.context.run(resolved.command, resolved.argv)
-            return await reply if isinstance(reply, Awaitable) else reply
-
     def _unblock_other(self, resolved: ResolvedCommand) -> Reply:
         argv = resolved.argv
         other, how = self._clients.by_id.get(parse_int(argv[2])), [*map(bytes.upper, argv[3:])]
@@ -394,7 +381,3 @@ class ProxyDispatcher(Dispatcher):
             sender = self._sender.but(db=router.sharded_database(0)) if command.group == "pubsub" else self._sender
             replies = await router.run(sender, [argv], [slot], writes=writes, patient=command.name == "MIGRATE")
         return Raw(replies[0])
-
-
-def _kind_of(resolved: ResolvedCommand) -> SubscriptionType:
-    return CHANNEL if resolved.command.name == "SUBSCRIBE" else PATTERN

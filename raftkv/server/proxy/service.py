@@ -15,6 +15,7 @@ from raftkv.server.proxy.context import REQUEST_KEY, sender_of
 from raftkv.server.proxy.proxy_port import ProxyPortDispatcher
 from raftkv.server.proxy.receiver import accept_upstream
 from raftkv.server.proxy.router import Router, decode
+from raftkv.server.proxy.subscriptions import ClientPortSubscribers
 from raftkv.server.proxy.tracking import ProxyTracking
 from raftkv.server.runtime import Component
 from raftkv.store.slots import FOREIGN
@@ -34,6 +35,7 @@ class Proxy(Component):
         self._clients = Clients(self.router)
         self.writes = self._clients.writes
         self._tracking = ProxyTracking(self.router)
+        self._subscribers = ClientPortSubscribers(self.router)
         self._seen: object = None
         self._is_stale = True
         self._is_sharded = False
@@ -58,7 +60,7 @@ class Proxy(Component):
     def _mark_stale(self) -> None:
         if not self._is_stale:
             self._is_stale = True
-            if self._clients.by_id:
+            if self._clients.by_id or self._subscribers.by_id:
                 asyncio.get_running_loop().call_soon(self._reload)
 
     def _reload(self) -> None:
@@ -74,6 +76,7 @@ class Proxy(Component):
             self._seen = seen
             for proxied in list(self._clients.by_id.values()):
                 proxied.shards_changed()
+            self._subscribers.shards_changed()
 
     def step(self) -> None:
         if self._clients.by_id:  # a change may have come between accepting the first connection and its start
@@ -108,9 +111,9 @@ class Proxy(Component):
 
     def handler_of(self, client: Client, resolved: ResolvedCommand) -> Special | None:
         """Implement :class:`raftkv.server.connections.host.OtherShards`."""
-        if not self._node.shards.enabled:
-            return None
         self._reload()
+        if (handler := self._subscribers.handler_of(client, resolved)) is not None or not self._node.shards.enabled:
+            return handler
         return whole_keyspace.handler_of(self.router, client, resolved)
 
     async def token(self, client: Client, slots: Collection[int]) -> bytes:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands.registry import lookup
@@ -19,7 +19,8 @@ from raftkv.errors import BusyError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Push, Raw, Reply
-from raftkv.server.client_state import CHANNEL, LINEARIZABLE, PATTERN, SHARD, Client, SubscriptionType
+from raftkv.server.client_state import CHANNEL, LINEARIZABLE, PATTERN, SHARD, Client, ResolvedCommand, SubscriptionType
+from raftkv.server.connections import Connection, Special, authorize
 from raftkv.server.proxy.context import sender_of
 from raftkv.server.proxy.router import STILL_MOVING, Router
 from raftkv.server.proxy.upstream import Destination, Upstream
@@ -28,6 +29,9 @@ from raftkv.store.slots import key_slot
 Subscription: TypeAlias = tuple[SubscriptionType, bytes]
 
 RETRY_S: Final = 0.1
+CONFIRM_S: Final = 0.75
+"""How long other shards may delay a confirmation on the client port. The Python client leaves a node after two seconds."""
+_KINDS: Final = {"SUBSCRIBE": CHANNEL, "PSUBSCRIBE": PATTERN}
 _PREFIXES: Final = {CHANNEL: b"", PATTERN: b"P", SHARD: b"S"}
 _NOTIFICATIONS: Final = (b"__keyspace@", b"__keyevent@")
 _LITERAL_START: Final = re.compile(rb"[^*?[\\]*")
@@ -41,12 +45,20 @@ def may_notify(kind: SubscriptionType, name: bytes) -> bool:
     return any(prefix.startswith(start) or start.startswith(prefix) for prefix in _NOTIFICATIONS)
 
 
+def asks_for_notifications(resolved: ResolvedCommand) -> bool:
+    """Return whether a command subscribes to anything that can receive keyspace notifications."""
+    kind = _KINDS.get(resolved.command.name)
+    return kind is not None and any(may_notify(kind, name) for name in resolved.argv[1:])
+
+
 class RemoteSubscriptions:
     """Keeps one client's subscriptions on the shards in line with those that the client has made."""
 
-    def __init__(self, router: Router, client: Client) -> None:
+    def __init__(self, router: Router, client: Client, *, shard_channels: bool = True) -> None:
+        """Without ``shard_channels``, those are left to the client's node."""
         self._router = router
         self._client = client
+        self._kinds = (CHANNEL, PATTERN, SHARD) if shard_channels else (CHANNEL, PATTERN)
         self._feeds: dict[int, _Feed] = {}
         self._turn = asyncio.Lock()
         self._repair: asyncio.Task[None] | None = None
@@ -95,6 +107,22 @@ class RemoteSubscriptions:
     def _confirm(self, verb: bytes, name: bytes | None, count: int) -> bytes:
         return encode(Push([verb, name, count]), self._client.proto)
 
+    # ------------------------------------------------------------ keyspace notifications
+    async def subscribe_on_all(
+        self, connection: Connection, resolved: ResolvedCommand, wait_s: float | None = None
+    ) -> Reply:
+        """Handle SUBSCRIBE or PSUBSCRIBE: first on the other shards, which get ``wait_s`` to confirm, and then here."""
+
+        async def on_others() -> None:
+            with suppress(RaftKVError):  # a shard that is down has nothing to report
+                await self.synchronize()
+
+        with self.expecting([(_KINDS[resolved.command.name], name) for name in resolved.argv[1:]]):
+            await asyncio.wait([self._router.spawn(on_others())], timeout=wait_s)
+            authorize(connection.node, self._client, resolved)  # its permissions may have changed
+            reply = connection.context.run(resolved.command, resolved.argv)
+            return await reply if isinstance(reply, Awaitable) else reply
+
     # ------------------------------------------------------------ feeds
     @contextmanager
     def expecting(self, subscriptions: list[Subscription]) -> Iterator[None]:
@@ -109,10 +137,10 @@ class RemoteSubscriptions:
     def _wanted(self) -> dict[int, set[Subscription]]:
         router, client = self._router, self._client
         wanted: defaultdict[int, set[Subscription]] = defaultdict(set)
-        if client.closing:
+        if client.closing or not router.node.shards.enabled:
             return wanted
         others = {*router.shards()} - {router.home}
-        made = [(kind, name) for kind in SubscriptionType for name in client.subscribed(kind)]
+        made = [(kind, name) for kind in self._kinds for name in client.subscribed(kind)]
         for kind, name in (*made, *self._expected):
             for shard in [router.owners[key_slot(name)]] if kind == SHARD else others if may_notify(kind, name) else ():
                 wanted[shard].add((kind, name))
@@ -154,6 +182,38 @@ class RemoteSubscriptions:
             except RaftKVError:
                 self._is_stale = True
                 await asyncio.sleep(RETRY_S)
+
+
+class ClientPortSubscribers:
+    """The clients that have subscribed to keyspace notifications after RAFT.KEYSPACE ALL, sharded or not."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self.by_id: dict[int, RemoteSubscriptions] = {}
+
+    def handler_of(self, client: Client, resolved: ResolvedCommand) -> Special | None:
+        """Return the handler of a command that changes such subscriptions, or None for any other."""
+        if client.transaction is not None:
+            return None
+        if resolved.command.name in {"UNSUBSCRIBE", "PUNSUBSCRIBE"} and client.id in self.by_id:
+            return self._unsubscribe
+        return self._subscribe if asks_for_notifications(resolved) else None
+
+    def _subscribe(self, connection: Connection, resolved: ResolvedCommand) -> Reply:
+        client = connection.client
+        if client.id not in self.by_id:
+            self.by_id[client.id] = RemoteSubscriptions(self._router, client, shard_channels=False)
+            client.on_close(self, lambda gone: self.by_id.pop(gone.id).repair(), on_reset=True)
+        return self.by_id[client.id].subscribe_on_all(connection, resolved, CONFIRM_S)
+
+    def _unsubscribe(self, connection: Connection, resolved: ResolvedCommand) -> Reply:
+        self.by_id[connection.client.id].repair()  # it runs after the command
+        return connection.context.run(resolved.command, resolved.argv)
+
+    def shards_changed(self) -> None:
+        """Follow a change of the list of shards."""
+        for subscriptions in self.by_id.values():
+            subscriptions.repair()
 
 
 class _Feed:
