@@ -136,7 +136,7 @@ class WorkBudget:
         if self.left < 0:
             if self.limit.is_prepaid:
                 self.left += units
-            raise self.limit.error(LATEST if self._ctx is None else self._ctx.version)
+            raise self.limit.error(self.version)
 
     def produce(self, units: int, size: int = 0) -> None:
         """Like :meth:`spend`, for work whose result stays in memory: ``size`` bytes, or else ``unit_bytes`` each."""
@@ -153,6 +153,11 @@ class WorkBudget:
     def charge(self, units: int) -> None:
         """Count work that cannot be refused. If it does not fit, the next :meth:`spend` fails."""
         self.left -= units
+
+    @property
+    def version(self) -> int:
+        """The cluster version whose rules apply to the work."""
+        return LATEST if self._ctx is None else self._ctx.version
 
     @property
     def spent(self) -> int:

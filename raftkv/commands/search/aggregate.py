@@ -35,12 +35,12 @@ class Aggregation(Request):
         while words:
             option = words.keyword()
             if option == b"WITHCURSOR":
-                self._cursor, self.has_cursor = parse_cursor_options(words), True
+                self._cursor, self.has_cursor = parse_cursor_options(words, self._cursor), True
             elif option == b"ADDSCORES":
                 has_scores = True
             elif option in _UNSUPPORTED:
                 raise RefusedError(f"{option.decode()} is not supported in FT.AGGREGATE; use LOAD or ADDSCORES")
-            elif not plan.read(option, words) and not options.read(option, words):
+            elif not plan.read(option, words) and not options.read(option, words, work.version):
                 raise words.unknown()
         self._text = argv[2]
         plan.content.has_distances = True

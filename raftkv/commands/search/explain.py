@@ -173,7 +173,7 @@ def _explain(ctx: Context, argv: Argv) -> bytes:
     work = WorkBudget(SEARCH_QUERY, ctx)
     words = Arguments(argv[3:])
     work.spend(len(argv) + 2 * min(len(argv[2]), QUERY_BYTES_MAX))  # the parser, even if it fails
-    options, schema = parse_options(words), find_index(ctx, argv[1]).schema
+    options, schema = parse_options(words, ctx.version), find_index(ctx, argv[1]).schema
     plan = _Plan(schema, options, work)
     plan.query(options.query(argv[2], schema, is_strict=True))
     return b"\n".join([*plan.lines, b""])

@@ -104,13 +104,12 @@ def _beginning(text: bytes, summary: Summary) -> bytes:
 class _Highlighter:
     def __init__(self, index: SearchIndex, matches: Matches, options: Options, work: WorkBudget) -> None:
         self._schema, self._matches, self._work = index.schema, matches, work
-        self._highlight, self._summary = options.highlight, options.summary
+        self._highlights, self._summaries = options.highlights, options.summaries
         if self._schema.options & {"NOHL", "NOOFFSETS"}:
             # The misspelling is Redis'.
             raise module_error("Cannot use highlight/summarize because NOOFSETS was specified at index level")
-        self._marked = frozenset(self._highlight.fields if self._highlight else ())
-        self._shortened = frozenset(self._summary.fields if self._summary else ())
-        self._named, self._leading = self._marked | self._shortened, options.leading
+        self._named = {name for name in (*self._highlights, *self._summaries) if name is not None}
+        self._leading = options.leading
         self._only_named = bool(self._named) and options.returned is None
         self._texts = frozenset([field.name for field in self._schema.fields if field.kind == TEXT])
         known = {field.name for field in self._schema.fields}
@@ -126,8 +125,8 @@ class _Highlighter:
         changed = {name: fields[name] for name in self._leading if name in fields} | fields
         for name, text in fields.items():
             if (name in self._named or not self._only_named) and name != b"$" and name not in self._matches.distances:
-                tags = self._highlight if name in self._marked or not self._marked else None
-                summary = self._summary if name in self._shortened or not self._shortened else None
+                tags = self._highlights.get(name, self._highlights.get(None))
+                summary = self._summaries.get(name, self._summaries.get(None))
                 if text is not None and (tags or summary):
                     changed[name] = self._changed(text, words if name in self._texts else {}, tags, summary)
         return changed
@@ -152,6 +151,6 @@ def highlighter(
     index: SearchIndex, matches: Matches, options: Options, work: WorkBudget
 ) -> Callable[[bytes, Fields], Fields]:
     """Return a function that applies HIGHLIGHT and SUMMARIZE to the fields of a key. Both raise CommandError."""
-    if options.highlight is None and options.summary is None:
+    if not (options.highlights or options.summaries):
         return lambda _, fields: fields
     return _Highlighter(index, matches, options, work)

@@ -30,12 +30,15 @@ from raftkv.errors import CommandError, module_error
 from raftkv.indexes.expressions.values import format_number, to_number
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.versions import V10
 from raftkv.work import WorkBudget
 
 _YIELD: Final = b"YIELD_SCORE_AS"
 _DISTANCE: Final = b"__distance"
 _TEXT_SCORE, _VECTOR_SCORE = b"__search_score", b"__vector_score"
+_REPEATABLE: Final = frozenset({b"APPLY", b"LOAD", b"FILTER", b"GROUPBY"})
+"""Redis 8.4 allows only the first two twice. The others do what they say, and programs may rely on that."""
 _PARAMETERS: Final = {
     b"KNN": (b"K", b"EF_RUNTIME", b"SHARD_K_RATIO", _YIELD),
     b"RANGE": (b"RADIUS", b"EPSILON", _YIELD),
@@ -96,6 +99,13 @@ def _vector_filter(words: Arguments) -> bytes:
     return text
 
 
+@versioned
+def _refuse_repetition(option: bytes, seen: set[bytes], _version: int) -> None:
+    if option in seen and option not in _REPEATABLE:
+        raise module_error(f"{option.decode()}: Argument specified multiple times")
+    seen.add(option)
+
+
 class Hybrid(Request):
     """A pipeline that starts with the best results of both searches, by their combined score.
 
@@ -119,7 +129,7 @@ class Hybrid(Request):
             elif not words.skip(b"SCORER"):
                 raise CommandError("VSIM argument is required, after SEARCH query [SCORER name] [YIELD_SCORE_AS name]")
             else:
-                self.options.read(b"SCORER", words)
+                self.options.read(b"SCORER", words, work.version)
         field, vector = words.take(b"VSIM", 2)
         if not field.startswith(b"@"):
             raise module_error("Missing @ prefix for vector field name")
@@ -163,12 +173,13 @@ class Hybrid(Request):
 
     def _read_rest(self, words: Arguments) -> None:
         plan, has_alias = self.plan, SCORE in self.plan.computed.values()
+        seen: set[bytes] = set()
         while words:
-            option = words.keyword()
+            _refuse_repetition(option := words.keyword(), seen, self._work.version)
             if option == b"WITHCURSOR":
-                self._cursor, self.has_cursor = parse_cursor_options(words), True
+                self._cursor, self.has_cursor = parse_cursor_options(words, self._cursor), True
             elif option in (b"PARAMS", b"TIMEOUT", b"FORMAT"):
-                self.options.read(option, words)
+                self.options.read(option, words, self._work.version)
             elif option == b"DIALECT":
                 raise CommandError(
                     "DIALECT is not supported in FT.HYBRID or any of its subqueries, which use dialect 2"

@@ -31,7 +31,7 @@ class Search(Request):
 
     def __init__(self, argv: Argv, work: WorkBudget) -> None:
         super().__init__(argv, work)
-        self.plan, self.options = Plan(work), parse_options(Arguments(argv[3:]))
+        self.plan, self.options = Plan(work), parse_options(Arguments(argv[3:]), work.version)
         self._text = argv[2]
         self._page = slice(self.options.offset, self.options.offset + self.options.count)
 

@@ -14,6 +14,7 @@ from raftkv.commands.search.query_values import parse_integer, parse_radius, par
 from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.indexes.schema import Schema
 from raftkv.indexes.stemming import LANGUAGES
+from raftkv.rules import versioned
 
 LIMIT_MAX: Final = 1_000_000
 """The largest offset and the largest count of LIMIT. The work budget bounds the reply itself."""
@@ -101,10 +102,13 @@ class QueryOptions:
         """The dialect, from 1 to 4."""
         return self.selection.dialect
 
-    def read(self, option: bytes, words: Arguments) -> bool:
+    @versioned
+    def read(self, option: bytes, words: Arguments, _version: int) -> bool:
         """Take the arguments of ``option``, which is in upper case. Return False if it is no shared option."""
         match option:
             case b"PARAMS":
+                if self.params:
+                    raise module_error("Multiple PARAMS are not allowed. Parameters can be defined only once")
                 self.params = _params(words.counted(option, 2 * TERMS_MAX))
             case b"INFIELDS":
                 self.scope = tuple(words.counted(option, RETURNED_MAX)) or None
@@ -173,19 +177,15 @@ def _selection_change(option: bytes, words: Arguments) -> dict[str, Any]:
 
 
 class Highlight(NamedTuple):
-    """The HIGHLIGHT option."""
+    """The settings of a HIGHLIGHT option."""
 
-    fields: tuple[bytes, ...] = ()
-    """The attributes to change, or none for all."""
     opening: bytes = b"<b>"
     closing: bytes = b"</b>"
 
 
 class Summary(NamedTuple):
-    """The SUMMARIZE option."""
+    """The settings of a SUMMARIZE option."""
 
-    fields: tuple[bytes, ...] = ()
-    """The attributes to change, or none for all."""
     fragments: int = 3
     words: int = 20
     separator: bytes = b"... "
@@ -202,10 +202,11 @@ class Options(QueryOptions):
     descending: bool = False
     returned: dict[bytes, bytes] | None = None
     """The attribute, hash field or path to return under each name, or None for the whole document."""
-    highlight: Highlight | None = None
-    summary: Summary | None = None
+    highlights: dict[bytes | None, Highlight] = field(default_factory=dict)
+    """The settings by attribute, and under None those of the others."""
+    summaries: dict[bytes | None, Summary] = field(default_factory=dict)
     leading: list[bytes] = field(default_factory=list)
-    """The fields that HIGHLIGHT and SUMMARIZE name before any RETURN. Redis puts them first in a result."""
+    """The fields that HIGHLIGHT and SUMMARIZE name. Redis puts them first in a result."""
 
     @property
     def has_content(self) -> bool:
@@ -214,24 +215,30 @@ class Options(QueryOptions):
 
 
 def _returned(words: list[bytes]) -> dict[bytes, bytes]:
-    returned, at = {}, 0
+    returned: dict[bytes, bytes] = {}
+    at = 0
     while at < len(words):
         renamed = at + 1 < len(words) and words[at + 1].upper() == b"AS"
         if renamed and at + 2 == len(words):
             raise module_error("RETURN path AS name - must be accompanied with NAME")
-        returned[words[at + 2 * renamed]] = words[at]
+        returned.setdefault(words[at + 2 * renamed], words[at])
         at += 3 if renamed else 1
     return returned
 
 
+def _fields(option: bytes, words: Arguments) -> list[bytes]:
+    return words.counted(option, RETURNED_MAX) if words.skip(b"FIELDS") else []
+
+
 def _highlight(words: Arguments) -> Highlight:
-    fields = tuple(words.counted(b"HIGHLIGHT", RETURNED_MAX)) if words.skip(b"FIELDS") else ()
-    return Highlight(fields, *(words.take(b"HIGHLIGHT", 2) if words.skip(b"TAGS") else ()))
+    highlight = Highlight()
+    while words.skip(b"TAGS"):
+        highlight = Highlight(*words.take(b"HIGHLIGHT", 2))
+    return highlight
 
 
 def _summary(words: Arguments) -> Summary:
-    option = b"SUMMARIZE"
-    summary = Summary(tuple(words.counted(option, RETURNED_MAX)) if words.skip(b"FIELDS") else ())
+    option, summary = b"SUMMARIZE", Summary()
     while True:
         if words.skip(b"FRAGS"):
             summary = summary._replace(fragments=words.integer(option, 0, (1 << 32) - 1))
@@ -250,32 +257,41 @@ def _read_order(options: Options, words: Arguments) -> None:
     options.descending = not words.skip(b"ASC") and words.skip(b"DESC")
 
 
-def parse_options(words: Arguments) -> Options:
+@versioned
+def _read_output(options: Options, option: bytes, words: Arguments, _version: int) -> None:
+    """Take the arguments of LIMIT, RETURN, HIGHLIGHT or SUMMARIZE. Each can be repeated, with Redis' effect."""
+    if option == b"LIMIT":
+        page = words.limit()
+        if options.count:  # nothing undoes LIMIT 0 0
+            options.offset, options.count = page
+    elif option == b"RETURN":
+        options.returned = _returned(words.counted(option, RETURNED_MAX))
+    else:
+        fields = _fields(option, words)
+        if option == b"HIGHLIGHT":
+            options.highlights |= dict.fromkeys(fields or (None,), _highlight(words))
+        else:
+            options.summaries |= dict.fromkeys(fields or (None,), _summary(words))
+        options.leading += fields
+
+
+def parse_options(words: Arguments, version: int) -> Options:
     """Parse the options of FT.SEARCH. Raises CommandError."""
     options = Options()
     filters: list[Clause] = []
     while words:
         match option := words.keyword():
-            case b"LIMIT":
-                options.offset, options.count = words.limit()
+            case b"LIMIT" | b"RETURN" | b"HIGHLIGHT" | b"SUMMARIZE":
+                _read_output(options, option, words, version)
             case b"SORTBY":
                 _read_order(options, words)
-            case b"RETURN":
-                options.returned = options.returned or {}
-                options.returned |= _returned(words.counted(option, RETURNED_MAX))
             case b"FILTER":
                 filters.append(parse_range(*words.take(option, 3)))
             case b"GEOFILTER":
                 filters.append(parse_radius(*words.take(option, 5)))
-            case b"HIGHLIGHT":
-                options.highlight = _highlight(words)
-                options.leading += options.highlight.fields if options.returned is None else ()
-            case b"SUMMARIZE":
-                options.summary = _summary(words)
-                options.leading += options.summary.fields if options.returned is None else ()
             case _ if option in _FLAGS:
                 options.flags.add(option)
-            case _ if not options.read(option, words):
+            case _ if not options.read(option, words, version):
                 raise unsupported(f"{option.decode()} in FT.SEARCH") if option in _UNSUPPORTED else words.unknown()
     if len(filters) > TERMS_MAX:
         raise LimitError(f"a query has at most {TERMS_MAX} filters; split it into several")

@@ -46,8 +46,8 @@ AGGREGATIONS = {
     "REDUCE FIRST_VALUE 1 @t AS h REDUCE QUANTILE 2 @n 0.34 REDUCE QUANTILE 2 @n 0.67 AS i": (
         "[a 13.5 b 4.5 c 1 d 10 e 4.8218253805 f 2 g bye h Hello __generated_aliasquantilen,0.34 2.5 i 10]"
     ),
-    "h zed GROUPBY 0 REDUCE SUM 1 @n AS a REDUCE TOLIST 1 @n AS b REDUCE FIRST_VALUE 1 @n AS c "
-    "REDUCE RANDOM_SAMPLE 2 @t 5 AS d": "[a 0 b [] c nil d [Zed]]",
+    "h zed GROUPBY 0 REDUCE TOLIST 1 @n AS b REDUCE FIRST_VALUE 1 @n AS c "
+    "REDUCE RANDOM_SAMPLE 2 @t 5 AS d": "[b [] c nil d [Zed]]",
     "b * SORTBY 1 @n GROUPBY 0 REDUCE COUNT 0 AS k": "[k 10]",
     "b * SORTBY 1 @n FILTER @n>2 LIMIT 0 4": "[n 3] [n 4]",
     "b * LIMIT 0 2 FILTER @n>2 SORTBY 2 @n DESC": "[n 14] [n 13]",

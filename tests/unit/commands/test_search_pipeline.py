@@ -18,7 +18,7 @@ from raftkv.legacy.version9.search import request as version9_request
 from raftkv.legacy.version9.search import results as version9_results
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 from tests.repetition import soak_after
 from tests.unit.commands.aggregation_cases import AGGREGATIONS, DOCUMENT, ERRORS, SEARCHES, SETUP, written
 from tests.unit.commands.json_nodes import Node, to_argv
@@ -66,6 +66,98 @@ def test_replies_are_those_of_redis(node):
     assert {line: written(decoded(node(f"FT.AGGREGATE {line}"))[1:]) for line in AGGREGATIONS} == AGGREGATIONS
     assert {line: written(decoded(node(f"FT.SEARCH {line}"))) for line in SEARCHES} == SEARCHES
     assert {options: text_of(node(f"FT.AGGREGATE h * {options}")) for options in ERRORS} == ERRORS
+
+
+STATISTICS = (
+    "REDUCE SUM 1 @n AS sum REDUCE AVG 1 @n AS avg REDUCE MIN 1 @n AS min REDUCE MAX 1 @n AS max "
+    "REDUCE QUANTILE 2 @n 0.5 AS median REDUCE STDDEV 1 @n AS deviation"
+)
+WITHOUT_NUMBERS = "sum nan avg nan min inf max -inf median nan deviation 0"
+
+
+def test_a_group_without_numbers(node):
+    """As in the source and tests of RediSearch 8.4. Redis Stack 7.4 differs."""
+    line = f"FT.AGGREGATE h zed GROUPBY 0 {STATISTICS}"
+    assert written(decoded(node(line))) == f"1 [{WITHOUT_NUMBERS}]"
+    assert written(decoded(node.apply(line, version=V10)[0])) == "1 [sum 0 avg 0 min 0 max 0 median 0 deviation 0]"
+
+
+def test_a_shard_without_numbers_does_not_change_those_of_another():
+    shards = [Node(), Node()]
+    for shard in shards:
+        shard.apply("FT.CREATE idx SCHEMA c TAG n NUMERIC", "HSET a c none", "HSET b c some")
+    shards[1]("HSET b n 3")
+    assert written(decoded(across(shards, f"FT.AGGREGATE idx * GROUPBY 1 @c {STATISTICS}"))) == (
+        f"2 [c none {WITHOUT_NUMBERS}] [c some sum 3 avg 3 min 3 max 3 median 3 deviation 0]"
+    )
+
+
+HYBRID = "FT.HYBRID idx SEARCH car VSIM @v 0000 LOAD 1 @t"
+REPEATED = [
+    ("FT.SEARCH idx car RETURN 1 t RETURN 1 u", "1 a [u old car]", "1 a [t red car u old car]"),
+    ("FT.SEARCH idx car RETURN 1 t RETURN 0", "1 a", "1 a [t red car]"),
+    ("FT.SEARCH idx car RETURN 0 RETURN 1 t", "1 a [t red car]", None),
+    ("FT.SEARCH idx car RETURN 6 t AS x u AS x", "1 a [x red car]", "1 a [x old car]"),
+    ("FT.SEARCH idx car NOCONTENT LIMIT 1 1 LIMIT 0 1", "1 a", None),
+    ("FT.SEARCH idx car NOCONTENT LIMIT 0 0 LIMIT 0 1", "1", "1 a"),
+    (
+        "FT.SEARCH idx car HIGHLIGHT FIELDS 1 t TAGS < > HIGHLIGHT FIELDS 1 u TAGS ( ) RETURN 2 t u",
+        "1 a [t red <car> u old (car)]",
+        "1 a [t red car u old (car)]",
+    ),
+    (
+        "FT.SEARCH idx car RETURN 2 t u HIGHLIGHT FIELDS 1 u TAGS ( ) HIGHLIGHT TAGS < >",
+        "1 a [u old (car) t red <car>]",
+        "1 a [t red <car> u old <car>]",
+    ),
+    (
+        "FT.SEARCH idx car HIGHLIGHT TAGS < > TAGS ( ) RETURN 1 t",
+        "1 a [t red (car)]",
+        "Unknown argument `TAGS` at position 5 for <main>",
+    ),
+    (
+        "FT.SEARCH idx car SUMMARIZE FIELDS 1 t LEN 0 SEPARATOR ! SUMMARIZE FIELDS 1 u LEN 0 SEPARATOR ? RETURN 2 t u",
+        "1 a [t car! u car?]",
+        "1 a [t red car u car?]",
+    ),
+    *[
+        (
+            f"{command} idx $w PARAMS 2 w bus PARAMS 2 w car DIALECT 2 LIMIT 0 0",
+            "Multiple PARAMS are not allowed. Parameters can be defined only once",
+            "1",
+        )
+        for command in ("FT.SEARCH", "FT.AGGREGATE")
+    ],
+    ("FT.AGGREGATE idx car LOAD 1 t LIMIT 0 0 LIMIT 0 1", "1", "1 [t red car]"),
+    ("FT.AGGREGATE idx car LIMIT 0 0 SORTBY 1 @t MAX 1", "1", "1 [t red car]"),
+    *[
+        (f"{HYBRID} {option} {option}", f"{option.split()[0]}: Argument specified multiple times", "[t red car]")
+        for option in ("LIMIT 0 1", "TIMEOUT 0", "PARAMS 2 w car", "NOSORT", "FORMAT STRING")
+    ],
+    (f"{HYBRID} LOAD 1 @t FILTER 1 FILTER 1", "[t red car]", None),
+]
+"""Commands with their reply by the source of RediSearch 8.4, and that of cluster version 10 if it differs."""
+
+
+@pytest.mark.parametrize(("line", "expected", "in_version_10"), REPEATED)
+def test_repeated_options(line, expected, in_version_10):
+    def shown(reply):
+        if isinstance(reply, CommandError):
+            return str(reply)
+        return written(decoded(reply[b"results"] if isinstance(reply, dict) else reply))
+
+    node = Node()
+    node.apply(f"FT.CREATE idx SCHEMA t TEXT u TEXT {VECTOR}", "HSET a t 'red car' u 'old car' v 0000")
+    assert shown(node(line)) == shown(across([node], line)) == expected
+    assert shown(node.apply(line, version=V10)[0]) == (in_version_10 or expected)
+
+
+def test_a_repeated_withcursor_keeps_the_earlier_settings(node):
+    opened = []
+    line = "FT.AGGREGATE b * WITHCURSOR COUNT 2 WITHCURSOR MAXIDLE 5"
+    run = Run(SimpleNamespace(monotonic=lambda: 0.0, open_cursor=lambda *args: opened.append(args[3:])), "user")
+    merge(Aggregation(to_argv(line), run.work), [node(*to_argv(line), SHARD_ROWS)], run)
+    assert opened == [(2, 5)]
 
 
 def test_resp3(node):

@@ -32,9 +32,8 @@ class CursorOptions(NamedTuple):
         return run.cursors[-1]
 
 
-def parse_cursor_options(words: Arguments) -> CursorOptions:
-    """Parse what follows WITHCURSOR. Raises CommandError."""
-    options = CursorOptions()
+def parse_cursor_options(words: Arguments, options: CursorOptions) -> CursorOptions:
+    """Parse what follows WITHCURSOR, as changes to ``options``. Raises CommandError."""
     while True:
         if words.skip(b"COUNT"):
             options = options._replace(page_size=words.integer(b"COUNT", 1, _UINT32_MAX))

@@ -15,6 +15,7 @@ from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, St
 from raftkv.commands.search.request import LIMIT_MAX, RETURNED_MAX, Arguments
 from raftkv.errors import LimitError, module_error
 from raftkv.indexes.expressions.parser import EXPRESSION_BYTES_MAX, Expression, parse_expression
+from raftkv.rules import versioned
 from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 PAGE_SIZE: Final = 10
@@ -24,6 +25,12 @@ STEPS_MAX: Final = 1024
 GROUPINGS_MAX: Final = 16
 """Each GROUPBY can nest arrays one level deeper."""
 _NOT_IN_PIPELINE: Final = "Property `{}` not loaded nor in pipeline"
+
+
+@versioned
+def _merged_page(earlier: Page, later: Page, _version: int) -> Page:
+    """Return the page after a further LIMIT or SORTBY. As in Redis, none of them undoes LIMIT 0 0."""
+    return later if earlier.size else later._replace(start=0, size=0)
 
 
 class Plan:
@@ -98,7 +105,7 @@ class Plan:
                 offset, count = words.limit()
                 if offset and not count:
                     raise module_error("The `offset` of the LIMIT must be 0 when `num` is 0")
-                self._set_page(Page(self._page.order, offset, count))
+                self._set_page(_merged_page(self._page, Page(self._page.order, offset, count), self._work.version))
             case _:
                 return False
         if max(len(self.steps), len(self.columns)) > STEPS_MAX or self._groupings > GROUPINGS_MAX:
@@ -191,4 +198,4 @@ class Plan:
         if self._page_at is not None:  # an earlier LIMIT moves here, where the sort keys exist
             del self.steps[self._page_at]
             self._page_at = None
-        self._set_page(Page(tuple(order), page.start, size or page.size))
+        self._set_page(_merged_page(page, Page(tuple(order), page.start, size or page.size), self._work.version))

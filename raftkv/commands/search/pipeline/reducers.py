@@ -21,6 +21,7 @@ from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.search.pipeline.rows import Row, key_of
 from raftkv.errors import module_error
 from raftkv.indexes.expressions.values import Value, to_number
+from raftkv.rules import versioned
 from raftkv.work import WorkBudget
 
 SAMPLE_MAX: Final = 1000
@@ -67,6 +68,12 @@ def _add(numbers: list[float]) -> float:
         return _add([number * 2.0**-64 for number in numbers]) * 2.0**64
 
 
+@versioned
+def _without_numbers(name: bytes, _version: int) -> float:
+    """Return the statistic of a group that has no number. Summaries leave it out, since another shard may have one."""
+    return {b"MIN": math.inf, b"MAX": -math.inf}.get(name, math.nan)
+
+
 class _Count(Reducer):
     arguments = (0,)
 
@@ -84,9 +91,11 @@ class _Sum(Reducer):
         total = _add(numbers := self._numbers(rows))
         return len(numbers), total, _add([*numbers, -total]) if math.isfinite(total) else 0.0
 
-    def result(self, summaries: list[Any], _work: WorkBudget) -> Value:
+    def result(self, summaries: list[Any], work: WorkBudget) -> Value:
+        if not (count := sum(map(itemgetter(0), summaries))):
+            return _without_numbers(self.name, work.version)
         total = _add([part for _, *parts in summaries for part in parts])
-        return total / max(sum(map(itemgetter(0), summaries)), 1) if self.name == b"AVG" else total
+        return total / count if self.name == b"AVG" else total
 
 
 class _Extreme(Reducer):
@@ -96,8 +105,10 @@ class _Extreme(Reducer):
         numbers = self._numbers(rows)
         return [self.result([numbers], work)] if numbers else []
 
-    def result(self, summaries: list[Any], _work: WorkBudget) -> Value:
-        return float((min if self.name == b"MIN" else max)(chain.from_iterable(summaries), default=0.0))
+    def result(self, summaries: list[Any], work: WorkBudget) -> Value:
+        if not any(summaries):
+            return _without_numbers(self.name, work.version)
+        return float((min if self.name == b"MIN" else max)(chain.from_iterable(summaries)))
 
 
 class _Deviation(Reducer):
@@ -136,9 +147,11 @@ class _Quantile(Reducer):
     def summarize(self, rows: list[Row], _work: WorkBudget) -> Any:
         return self._numbers(rows)
 
-    def result(self, summaries: list[Any], _work: WorkBudget) -> Value:
+    def result(self, summaries: list[Any], work: WorkBudget) -> Value:
         numbers: list[float] = sorted(chain.from_iterable(summaries))
-        return numbers[max(math.ceil(self._share * len(numbers)) - 1, 0)] if numbers else 0.0
+        if not numbers:
+            return _without_numbers(self.name, work.version)
+        return numbers[max(math.ceil(self._share * len(numbers)) - 1, 0)]
 
 
 def _distinct(values: Iterable[Value], work: WorkBudget) -> list[Value]:
