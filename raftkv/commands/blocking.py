@@ -1,7 +1,7 @@
 """Blocking list and sorted set commands, and the commands that restore an element whose reply was never delivered.
 
 The state machine implements the blocking itself (:mod:`raftkv.machine.blocked_clients`). A handler in this module returns nil
-when no element is available.
+when no element is available, which is the final reply in a transaction or a script.
 
 Source: https://redis.io/docs/latest/commands/blpop/ and related commands, version 7.0.
 """
@@ -79,7 +79,7 @@ def _undo_pop(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
 @command(
     "BLPOP",
     arity=-3,
-    flags="write noscript blocking",
+    flags="write blocking",
     keys=(1, -2, 1),
     group="list",
     since="2.0.0",
@@ -87,6 +87,7 @@ def _undo_pop(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
     summary="Pop the head of the first non-empty list, blocking for up to timeout seconds if all are empty.",
     key_flags="RW access delete",
     events=emits(b"lpop"),
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="key [key ...] timeout",
     complexity="O(N) for N keys",
     blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"LPUSH")),
@@ -98,7 +99,7 @@ def blpop(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BRPOP",
     arity=-3,
-    flags="write noscript blocking",
+    flags="write blocking",
     keys=(1, -2, 1),
     group="list",
     since="2.0.0",
@@ -106,6 +107,7 @@ def blpop(ctx: Context, argv: Argv) -> Reply:
     summary="Like BLPOP, but pop the tail.",
     key_flags="RW access delete",
     events=emits(b"rpop"),
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="key [key ...] timeout",
     complexity="O(N) for N keys",
     blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"RPUSH")),
@@ -160,7 +162,7 @@ def _unchanged(argv: Argv, _key: bytes) -> Argv:
 @command(
     "BLMOVE",
     arity=6,
-    flags="write denyoom noscript blocking",
+    flags="write denyoom blocking",
     keys=(1, 2, 1),
     group="list",
     since="6.2.0",
@@ -168,6 +170,7 @@ def _unchanged(argv: Argv, _key: bytes) -> Argv:
     summary="Like LMOVE, but block for up to timeout seconds if the source is empty.",
     key_flags=("RW access delete", "RW insert"),
     events=list_move_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
     blocking=Blocking(
         _trailing_timeout,
@@ -186,7 +189,7 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BRPOPLPUSH",
     arity=4,
-    flags="write denyoom noscript blocking",
+    flags="write denyoom blocking",
     keys=(1, 2, 1),
     group="list",
     since="2.2.0",
@@ -194,6 +197,7 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
     summary="Equivalent to BLMOVE with RIGHT LEFT.",
     key_flags=("RW access delete", "RW insert"),
     events=list_move_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="source destination timeout",
     blocking=Blocking(
         _trailing_timeout,
@@ -233,7 +237,7 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
 @command(
     "BZPOPMIN",
     arity=-3,
-    flags="write noscript blocking fast",
+    flags="write blocking fast",
     keys=(1, -2, 1),
     group="sorted-set",
     since="5.0.0",
@@ -241,6 +245,7 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
     summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty.",
     key_flags="RW access delete",
     events=emits(b"zpopmin"),
+    script_cost=costs.fixed(600, per_arg=50),
     syntax="key [key ...] timeout",
     complexity="O(K + log N) for K keys and N members",
     blocking=_ZPOP_BLOCKING,
@@ -252,7 +257,7 @@ def bzpopmin(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BZPOPMAX",
     arity=-3,
-    flags="write noscript blocking fast",
+    flags="write blocking fast",
     keys=(1, -2, 1),
     group="sorted-set",
     since="5.0.0",
@@ -260,6 +265,7 @@ def bzpopmin(ctx: Context, argv: Argv) -> Reply:
     summary="Like BZPOPMIN, but pop the highest-scoring member.",
     key_flags="RW access delete",
     events=emits(b"zpopmax"),
+    script_cost=costs.fixed(600, per_arg=50),
     syntax="key [key ...] timeout",
     complexity="O(K + log N) for K keys and N members",
     blocking=_ZPOP_BLOCKING,

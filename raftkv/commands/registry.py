@@ -463,7 +463,7 @@ class Command:
 
     @versioned
     def as_of(self, _version: int) -> Command:
-        """Return the declaration with the arity and keys that the command has in a cluster version."""
+        """Return the declaration with the arity, keys and flags that the command has in a cluster version."""
         return self
 
     @versioned

@@ -29,7 +29,9 @@ def test_every_command_is_supported_or_names_an_alternative(oracle):
     assert {name for name in missing if not name.startswith("HOTKEYS ")} == theirs & set(UNSUPPORTED)
 
 
-@pytest.mark.parametrize("name", [b"MSETEX", b"DELEX", b"DIGEST", b"INCREX", b"ZRANK", b"ZREVRANK"])
+@pytest.mark.parametrize(
+    "name", [b"MSETEX", b"DELEX", b"DIGEST", b"INCREX", b"ZRANK", b"ZREVRANK", b"BLPOP", b"BLMOVE", b"BZPOPMIN"]
+)
 def test_arity_flags_keys_and_categories_match(oracle, name):
     reader = hiredis.Reader()
     reader.feed(encode(info_entry(TABLE[name]), 2))

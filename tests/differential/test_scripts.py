@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from tests.differential.harness import PairedSubject, redis_server
+from tests.differential.oracles import REDIS_8
 from tests.differential.resp import Connection
 
 LUA = Path(__file__).with_name("lua")
@@ -57,6 +59,16 @@ CORRECTED_IN_V8 = [
     ["SADD", "set", "c", "a", "10", "b", "9"],
     ["EVAL", "return redis.call('SORT', 'set', 'BY', 'nosort', 'DESC')", "0"],
     ["EVAL_RO", "return redis.call('SORT_RO', 'set', 'BY', 'nosort', 'LIMIT', 1, 2)", "0"],
+]
+BLOCKING_POPS = [
+    "BLPOP none {key} {timeout}",
+    "brpop {key} {timeout}",
+    "BLMOVE {key} other RIGHT LEFT {timeout}",
+    "BRPOPLPUSH {key} other {timeout}",
+    "Blmpop {timeout} 2 none {key} LEFT COUNT 2",
+    "BZPOPMIN none {key} {timeout}",
+    "BZPOPMAX {key} {timeout}",
+    "BZMPOP {timeout} 1 {key} MAX COUNT 2",
 ]
 SHEBANGS = [
     "#!lua flags=no-writes\nreturn redis.call('SET', 'a', 1)",
@@ -139,6 +151,24 @@ def test_functions_match_redis(port: int, proto: int) -> None:
 @pytest.mark.parametrize("proto", [2, 3])
 def test_function_corner_cases_and_unsorted_sets_match_redis(port: int, proto: int) -> None:
     compare(port, proto, encoded(CORRECTED_IN_V8))
+
+
+@REDIS_8.required
+def test_blocking_pops_do_not_wait_as_in_redis_8(tmp_path: Path) -> None:
+    scripts = [
+        f"redis.setresp({inner}) local reply = redis.pcall(unpack(ARGV)) return {{type(reply), reply}}"
+        for inner in (2, 3)
+    ]
+    fill = ["DEL list zset other", "RPUSH list a b c", "ZADD zset 1 a 2.5 b 3 c", "SET text x"]
+    commands: list[list[str | bytes]] = []
+    for script, call, timeout in product(scripts, BLOCKING_POPS, ["0", "0.5", "-1", "soon"]):
+        commands += [[*line.split()] for line in fill]
+        for key in ("missing", "list", "zset", "text"):
+            commands.append(["EVAL", script, "0", *call.format(key=key, timeout=timeout).split()])
+        commands += [["LRANGE", "list", "0", "-1"], ["LRANGE", "other", "0", "-1"], ["ZCARD", "zset"]]
+    with redis_server(tmp_path, REDIS_8) as port:
+        for proto in (2, 3):
+            compare(port, proto, encoded(commands))
 
 
 @pytest.mark.parametrize("proto", [2, 3])

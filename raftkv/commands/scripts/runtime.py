@@ -82,7 +82,7 @@ class ScriptRuntime:
             for name, command in TABLE.items()
             if command.scope == "data"
             and not command.subcommands
-            and "noscript" not in command.flags
+            and "noscript" not in command.as_of(version).flags
             and _exists_in(command, version)
         }
         """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
@@ -455,7 +455,7 @@ def _log_from_script(level: int, text: bytes) -> None:
 # ------------------------------------------------------------------ commands available to scripts
 _REFUSED: Final = frozenset(
     b"""
-    ACL ASKING AUTH BGREWRITEAOF BGSAVE BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN CLIENT CLUSTER COMMAND
+    ACL ASKING AUTH BGREWRITEAOF BGSAVE CLIENT CLUSTER COMMAND
     CONFIG DEBUG DISCARD EXEC FAILOVER HELLO INFO LASTSAVE LATENCY LOLWUT MIGRATE MODULE MONITOR MULTI PSUBSCRIBE PSYNC
     PUBSUB PUNSUBSCRIBE QUIT READONLY READWRITE REPLCONF REPLICAOF RESET RESTORE-ASKING ROLE SAVE SENTINEL SHUTDOWN SLAVEOF
     SLOWLOG SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE SYNC UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH
@@ -485,11 +485,16 @@ def _exists_in(command: Command, version: int) -> bool:
     return command.version <= version
 
 
+@versioned
+def _is_refused(name: bytes, _version: int) -> bool:
+    return name in _REFUSED
+
+
 def _known(name: bytes, version: int) -> bool:
     name = name.upper()
     if name in _UNKNOWN:
         return False
-    if name in _REFUSED or name in STUB_COMMANDS or name == SEED:
+    if _is_refused(name, version) or name in STUB_COMMANDS or name == SEED:
         return True
     command = TABLE.get(name)
     return command is not None and command.scope == "data" and _exists_in(command, version)
@@ -501,7 +506,7 @@ def _find(argv: Argv, version: int) -> Command:
         raise CommandError("Unknown Redis command called from script")
     if name in _ALLOWED_IN_REDIS:
         raise RefusedError("This Redis command is not allowed from script")
-    command = None if name in _REFUSED else TABLE.get(name)
+    command = None if _is_refused(name, version) else TABLE.get(name)
     if command is not None and command.subcommands:
         if len(argv) < 2:
             raise CommandError("Wrong number of args calling Redis command from script")

@@ -50,7 +50,9 @@ class Log:
     def run(self, *given, database=0):
         """Add an entry for each command."""
         for argv in self._commands(given):
-            is_wrapped = self.in_scripts and argv[0] in TABLE and "noscript" not in TABLE[argv[0]].flags
+            is_wrapped = (
+                self.in_scripts and argv[0] in TABLE and "noscript" not in TABLE[argv[0]].as_of(self.version).flags
+            )
             self.pipeline([*CALL, *argv] if is_wrapped else argv, database=database)
 
     def pipeline(self, *given, kind=PLAIN, database=0, run=None):

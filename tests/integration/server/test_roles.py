@@ -249,11 +249,7 @@ def test_data_commands(request, role, where):
         commands = harmless(role, DATA)
         for way in (one_by_one, pipelined, inline, behind_a_read, in_transactions, in_a_session):
             check(role, commands, way(connection, list(map(minimal_argv, commands))))
-        called = [
-            command
-            for command in commands
-            if not ("noscript" in command.flags or command.parent == "CLUSTER" or command.name in {"BLMPOP", "BZMPOP"})
-        ]
+        called = [command for command in commands if not ("noscript" in command.flags or command.parent == "CLUSTER")]
         called += [TABLE[name] for name in STUB_COMMANDS]
         scripts = [["EVAL_RO" if role == "readonly" else "EVAL", CALL, 0, *minimal_argv(item)] for item in called]
         for way in (pipelined, in_a_session):
