@@ -3,17 +3,20 @@
 The commands that a script calls are known only when it runs, which happens on every replica. The client's node
 therefore wraps the script in RAFT.AS together with the user's current rules, so that the log entry holds everything the
 check needs. HOOK.ADD is wrapped in the same way, and keeps the rules for the hook. From cluster version
-10 it is wrapped for unrestricted users too, so that missing rules are an error.
+10 it is wrapped for unrestricted users too, so that missing rules are an error. The caller's name also
+says whether a script came through the proxy, and whether it is to report its reads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, TypeAlias
 
 from raftkv.access.permissions import CACHED_RULES_BYTES_MAX, HOOK_ADD, NEED_RIGHTS, SCRIPTS, Rights
 from raftkv.access.rules import extend_selector, format_selector
+from raftkv.access.script_reads import run_and_report
 from raftkv.access.users import EVERYTHING, Selector
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import TABLE, Argv, Command, Context, command
@@ -34,6 +37,8 @@ ALL_RULES: Final = format_selector(EVERYTHING)
 """The rules of an unrestricted user."""
 _VIA_PROXY: Final = b"proxy "
 """The prefix of the caller of a script that came through the proxy."""
+_WANTS_READS: Final = b" reads"
+"""The suffix of the caller of a script whose reply is to include the keys that it reads."""
 _CANNOT: Final = {
     "command": "run this command or subcommand",
     "key": "access at least one of the keys mentioned in the command arguments",
@@ -69,11 +74,21 @@ def _with_all_rules(argv: Argv, _version: int) -> Argv:
 
 def mark_proxied(argv: Argv) -> Argv:
     """Record in a script command, wrapped or not, that it came through the proxy. Return any other unchanged."""
+    return _with_caller(argv, lambda caller: _VIA_PROXY + caller.removeprefix(_VIA_PROXY))
+
+
+@versioned
+def ask_for_reads(argv: Argv, _version: int) -> Argv:
+    """Like :func:`mark_proxied`, to have the script report its reads (:mod:`raftkv.access.script_reads`)."""
+    return _with_caller(argv, lambda caller: caller.removesuffix(_WANTS_READS) + _WANTS_READS)
+
+
+def _with_caller(argv: Argv, change: Callable[[bytes], bytes]) -> Argv:
     script = unwrap_script(argv)
     if len(script) < 3 or script[0].upper() not in SCRIPTS:
         return argv
     rules, caller = (ALL_RULES, b"") if script is argv else (argv[1], argv[2])
-    return [AS, rules, _VIA_PROXY + caller.removeprefix(_VIA_PROXY), *script]
+    return [AS, rules, change(caller), *script]
 
 
 def unwrap_script(argv: Argv) -> Argv:
@@ -136,8 +151,10 @@ def _resolve(rules: bytes, caller: bytes, word: bytes, _version: int) -> _Resolv
         raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
     via_proxy = name in SCRIPTS and caller.startswith(_VIA_PROXY)
     is_unrestricted = via_proxy and rules == ALL_RULES
-    restricted = None if is_unrestricted else RestrictedCaller.of(rules, caller.removeprefix(_VIA_PROXY))
-    return name, restricted, via_proxy, TABLE[name]
+    client, wrapped = caller.removeprefix(_VIA_PROXY).removesuffix(_WANTS_READS), TABLE[name]
+    if name in SCRIPTS and caller.endswith(_WANTS_READS):
+        wrapped = replace(wrapped, function=partial(run_and_report, wrapped.function))
+    return name, None if is_unrestricted else RestrictedCaller.of(rules, client), via_proxy, wrapped
 
 
 _RESOLVED: Final[BoundedCache[tuple[bytes, bytes, bytes, int], _Resolved]] = BoundedCache(

@@ -23,7 +23,7 @@ _DEFAULTS: Final[dict[SettingType, str]] = {
         stream-node-max-entries=100 hz=10 maxmemory-eviction-tenacity=10
         active-expire-effort=1 latency-monitor-threshold=0 auto-aof-rewrite-percentage=100
         set-max-listpack-entries=128 set-max-listpack-value=64 lua-time-limit=5000 busy-reply-threshold=5000
-        tracking-table-max-keys=1000000 io-threads=1 tcp-keepalive=300 max-new-connections-per-cycle=10
+        io-threads=1 tcp-keepalive=300 max-new-connections-per-cycle=10
         max-new-tls-connections-per-cycle=1 active-defrag-cycle-min=1 active-defrag-cycle-max=25
         active-defrag-threshold-lower=10 active-defrag-threshold-upper=100 active-defrag-max-scan-fields=1000
         repl-backlog-ttl=3600 repl-diskless-sync-delay=5 repl-diskless-sync-max-replicas=0

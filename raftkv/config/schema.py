@@ -354,6 +354,12 @@ class SettingsSchema:
         runtime=True,
     )
     slowlog_max_len: int = _setting(128, Integer(0, 1_000_000), "Maximum number of SLOWLOG entries.", runtime=True)
+    tracking_table_max_keys: int = _setting(
+        1_000_000,
+        Integer(0, 2**63 - 1),
+        "Beyond this many keys under CLIENT TRACKING, invalidate the oldest. With 0, only the spare RAM limits them.",
+        runtime=True,
+    )
     analytics: bool = _setting(
         True, YesNo(), "Sample key accesses for ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES.", runtime=True
     )

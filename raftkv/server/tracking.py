@@ -1,9 +1,9 @@
 """Client-side caching: sends invalidation messages when keys that a client has read change.
 
-Each node notifies its own clients as it applies the log. The keys of a local read are registered for tracking in the
-same event loop iteration as the read, so they cannot change between the two. Where a change could be missed, the node
-invalidates too much rather than too little. It invalidates all keys when it loses its leader. If a transaction both
-reads and writes, the node invalidates the keys that it read immediately.
+Each node notifies its own clients as it applies the log. The keys that a request has read are registered when its
+replies leave. A script or a transaction that goes through the log may have read a key before or after a change that this
+node has applied meanwhile, so such a key is invalidated right after the reply. Where a change could be missed, the node
+invalidates too much rather than too little. It invalidates all keys when it loses its leader.
 
 With NOLOOP, a client is not told of its own changes (:mod:`raftkv.machine.authors`). Unlike in Redis the key stays
 tracked, because the client caches what it wrote, and a follower may apply that write after the client's next read.
@@ -18,20 +18,21 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
+from weakref import WeakSet
 
 from raftkv.errors import CommandError
 from raftkv.machine.authors import NO_AUTHOR
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
-from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, PendingRequest, TrackingOptions
+from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, Flight, PendingRequest, TrackingOptions
 from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import contain, containment
 from raftkv.store.slots import key_slot
 
 INVALIDATE: Final = b"__redis__:invalidate"
 """The channel on which a RESP2 connection receives redirected invalidation messages."""
-KEYS_MAX: Final = 1_000_000
-"""Maximum tracked keys. Beyond this, the oldest key is invalidated for its readers."""
+RECENT_CHANGES_MAX: Final = 20_000
+"""The number of changed keys that are remembered for the requests in flight. An older request has only stale keys."""
 KEY_BYTES, READER_BYTES = 300, 40
 MAX_INVALIDATIONS: Final = 10_000
 """A client with more pending invalidations than this is told to flush its whole cache."""
@@ -63,6 +64,14 @@ class Tracking:
         self._no_loop: set[int] = set()
         self._pending: dict[int, dict[bytes, None] | None] = {}
         """The keys to invalidate for each client at the end of this loop iteration; None means all keys."""
+        self._flights = WeakSet[Flight]()  # weak, because a request whose client has gone never ends
+        self._change_count = 0
+        self._recent: dict[int, tuple[int, int]] = {}
+        """The number and author of each key's last change during a flight, oldest first. Keys can be long, so they are
+        hashed. A collision costs only a needless invalidation.
+        """
+        self._forgotten = 0
+        """The number of the last change that may be missing there."""
 
     # ------------------------------------------------------------ registration
     def start(self, client: Client, options: TrackingOptions) -> None:
@@ -100,12 +109,50 @@ class Tracking:
         return client.id if client is not None and client.id in self._no_loop else NO_AUTHOR
 
     # ------------------------------------------------------------ reads
+    def begin(self, _client: Client) -> Flight:
+        """Start to remember changes for a request whose keys are not known yet."""
+        if not self._flights:
+            self._recent.clear()
+        self._flights.add(flight := Flight(self._change_count))
+        return flight
+
+    def end(self, client: Client, flight: Flight | None, keys: Iterable[bytes]) -> None:
+        """Track the keys of a request whose replies are being sent, and invalidate those that may be stale already.
+
+        Without a ``flight``, the age of the replies is unknown.
+        """
+        if flight is not None:
+            self._flights.discard(flight)
+        if client.id not in self.clients:
+            return
+        is_unknown = flight is None or flight.changes < self._forgotten or client.eventual
+        for key in keys:
+            number, author = self._recent.get(hash(key), (0, NO_AUTHOR))
+            if is_unknown or (flight is not None and number > flight.changes and author != client.id):
+                self._invalidate(client.id, key)
+            elif client.id not in self._broadcast:
+                self.read(client, (key,))
+
+    def caches_unasked(self, _client: Client, _key: bytes, *, is_written: bool) -> bool:  # noqa: ARG002 -- the proxy needs it
+        """Return False. Keys that are not tracked for a read need no care here, unlike in the proxy's table."""
+        return False
+
+    def _remember(self, key: bytes, author: int) -> None:
+        self._change_count += 1
+        _, earlier_author = self._recent.pop(hash(key), (0, author))
+        self._recent[hash(key)] = self._change_count, author if author == earlier_author else NO_AUTHOR
+        if len(self._recent) > RECENT_CHANGES_MAX:
+            for oldest in [*islice(self._recent, RECENT_CHANGES_MAX // 2)]:
+                self._forgotten = max(self._forgotten, self._recent.pop(oldest)[0])
+
+    def _forget_recent(self) -> None:
+        self._forgotten = self._change_count = self._change_count + 1
+
     def read(self, client: Client, keys: Iterable[bytes]) -> None:
         """Track keys that ``client`` has just read from this node's state."""
         for key in keys:
             self._track(key, client.id)
-            if len(self._readers) > KEYS_MAX or self._bytes > self._registry.tracking_bytes_max:
-                self._forget_oldest()
+            self.trim()
 
     def _track(self, key: bytes, client: int) -> None:
         readers = self._readers.setdefault(key, {})
@@ -120,8 +167,10 @@ class Tracking:
         self._bytes -= KEY_BYTES + len(key) + READER_BYTES * len(readers)
         return readers
 
-    def _forget_oldest(self) -> None:
-        while len(self._readers) > KEYS_MAX or self._bytes > self._registry.tracking_bytes_max:
+    def trim(self) -> None:
+        """Invalidate the oldest keys until the table is within its limits."""
+        limits = self._registry
+        while len(self._readers) > limits.tracking_keys_max or self._bytes > limits.tracking_bytes_max:
             # Several at once, because finding the first key of a dict passes over those removed before it.
             for key in [*islice(self._readers, 1 + len(self._readers) // 1000)]:
                 for client in self._untrack(key):
@@ -156,6 +205,8 @@ class Tracking:
             author = self._changes.author() if self._no_loop else NO_AUTHOR
             if author not in self._no_loop:
                 author = NO_AUTHOR
+            if self._flights:
+                self._remember(key, author)
             for client in self._untrack(key):
                 if client == author:
                     self._track(key, client)
@@ -177,6 +228,7 @@ class Tracking:
         this node may be missing changes.
         """
         self._readers, self._bytes = {}, 0
+        self._forget_recent()
         self._invalidate_all(self.clients)
 
     def flush(self, client: Client) -> None:
@@ -188,6 +240,7 @@ class Tracking:
         if len(self._readers) > SEARCHED_KEYS_MAX:
             self.replaced()
             return
+        self._forget_recent()
         self._invalidate_all(self._broadcast)  # what these clients have cached is unknown
         for key in [key for key in self._readers if key_slot(key) in slots]:
             self.changed(0, key)
@@ -215,8 +268,8 @@ class Tracking:
     def _flush(self) -> None:
         pending, self._pending = self._pending, {}
         for number, keys in pending.items():
-            if number in self._no_loop:
-                # A follower may just have queued the reply to an earlier write, whose value the client will cache.
+            if number in self._no_loop or self.clients[number].blocked_command is not None:
+                # The reply to the write may just have been queued. With NOLOOP, the client will cache its value.
                 self._soon(partial(self._deliver, self.clients[number], keys))
             else:
                 self._deliver(self.clients[number], keys)
@@ -227,9 +280,12 @@ class Tracking:
         with contain("listener", client.close):  # a client drops its cache with its connection
             if keys is None:
                 self._send(client, None)
-            else:
-                for some in _by_prefix(keys, self._broadcast.get(client.id, (b"",))):
+            elif client.id in self._broadcast:
+                for some in _by_prefix(keys, self._broadcast[client.id]):
                     self._send(client, some)
+            else:
+                for key in keys:
+                    self._send(client, [key])
 
     def _send(self, client: Client, keys: Reply) -> None:
         redirect = client.tracking.redirect if client.tracking is not None else 0
@@ -274,5 +330,5 @@ def _check_change(current: TrackingOptions, wanted: TrackingOptions) -> None:
     again = "before disabling tracking for this client, and then re-enabling it with a different mode."
     if current.broadcast != wanted.broadcast:
         raise CommandError(f"You can't switch BCAST mode on/off {again}")
-    if (current.opt_in, current.opt_out) != (wanted.opt_in, wanted.opt_out) and (wanted.opt_in or wanted.opt_out):
+    if (current.opt_in and wanted.opt_out) or (current.opt_out and wanted.opt_in):
         raise CommandError(f"You can't switch OPTIN/OPTOUT mode {again}")

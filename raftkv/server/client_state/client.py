@@ -80,6 +80,14 @@ class TrackingOptions:
         return not self.broadcast and (choice is True if self.opt_in else choice is not False)
 
 
+@dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)
+class Flight:
+    """The time from the start of a tracking client's request to its replies."""
+
+    changes: int
+    """The number of changes that the tracking table had counted before it."""
+
+
 @dataclass(slots=True)
 class Client:
     """State of one client connection (CLIENT LIST shows it)."""

@@ -21,7 +21,16 @@ _FIRST_ID: Final = 1
 class ClientRegistry:
     """Open connections by id. The caller enforces ``maxclients`` by checking :attr:`count` before it accepts."""
 
-    __slots__ = ("_by_id", "_last_id", "_received", "_rejected", "memory", "spool", "tracking_bytes_max")
+    __slots__ = (
+        "_by_id",
+        "_last_id",
+        "_received",
+        "_rejected",
+        "memory",
+        "spool",
+        "tracking_bytes_max",
+        "tracking_keys_max",
+    )
 
     def __init__(self) -> None:
         self._by_id: dict[int, Client] = {}
@@ -29,7 +38,7 @@ class ClientRegistry:
         self._received = 0
         self._rejected = 0
         self.memory = ClientMemory()
-        self.tracking_bytes_max = math.inf
+        self.tracking_bytes_max = self.tracking_keys_max = math.inf
         """The size of a table of tracked keys, above which its oldest keys are invalidated."""
         self.spool = ReplySpool(self.memory)
 

@@ -28,6 +28,8 @@ class ResolvedCommand:
     """The command as it is to run, with its user's rights. It is unset until the command has passed its ACL check
     (:mod:`raftkv.server.connections.admission`).
     """
+    reports_reads: bool = False
+    """Whether to authorize a script so that its reply tells which keys it has read."""
 
     def unwrap(self) -> ResolvedCommand:
         """Return the inner command of this RAFT.SESSION RUN request. Raises CommandError if the inner command is

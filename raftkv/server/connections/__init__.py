@@ -11,6 +11,7 @@ from raftkv.server.connections.across_slots import (
 from raftkv.server.connections.admission import authorize, ends_transaction, is_cluster_wide
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, close_if_disconnected, has_hung_up, run_blocking
+from raftkv.server.connections.cached_reads import Tracker
 from raftkv.server.connections.connection import Connection, Resolution
 from raftkv.server.connections.dispatcher import Dispatcher, Special
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
@@ -42,6 +43,7 @@ __all__ = [
     "Routing",
     "SocketReader",
     "Special",
+    "Tracker",
     "WritePath",
     "address_of",
     "authorize",

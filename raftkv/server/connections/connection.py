@@ -30,6 +30,7 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
 from raftkv.server.client_state import SMALL_BYTES, SOCKET_BYTES, Client, PendingRequest, ResolvedCommand
 from raftkv.server.connections.admission import attach_rights
+from raftkv.server.connections.cached_reads import CachedReads
 from raftkv.server.connections.held_replies import HeldReplies
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.listener import limits_of
@@ -74,7 +75,6 @@ class Dispatching(Protocol):
     def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None: ...
     def send(self, kind: int, request: PendingRequest) -> None: ...
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None: ...
-    def on_replied(self) -> None: ...
     def on_closed(self) -> None: ...
 
 
@@ -91,6 +91,7 @@ class Connection(asyncio.Protocol):
         "_previous",
         "_settings",
         "_unread",
+        "cached_reads",
         "client",
         "context",
         "dispatcher",
@@ -163,6 +164,8 @@ class Connection(asyncio.Protocol):
         """Whether this client's pipelines may take the fast path."""
         self.is_tracked_by_proxy = False
         """Whether the proxy serves this client's CLIENT TRACKING, in place of the node's own table."""
+        self.cached_reads: CachedReads | None = None
+        """The commands of a tracking client's EXEC or blocking command in flight."""
         self.pops_at_once = False
         """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
         self.tried_since: float | None = None
@@ -496,7 +499,6 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------ replies
     def _on_replied(self) -> None:
         """Continue after the last request in flight has replied."""
-        self.dispatcher.on_replied()
         if self.state is WAITING:
             self._run_backlog()
         if not self.reading:

@@ -20,7 +20,7 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Final, TypeAlias
 
-from raftkv.access.scripts import no_rights_error
+from raftkv.access.scripts import ask_for_reads, no_rights_error
 from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan, scan_groups
@@ -54,6 +54,7 @@ from raftkv.server.connections.admission import (
     needs_leader,
 )
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
+from raftkv.server.connections.cached_reads import CachedReads, Tracker
 from raftkv.server.connections.connection import PENDING, Connection, Resolution
 from raftkv.server.connections.once import exec_once
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
@@ -63,7 +64,7 @@ from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_queue import PendingPipeline
 from raftkv.server.connections.script_kill import kill_script
 from raftkv.server.connections.sessions import is_pipelined_session_request, session_open, session_run
-from raftkv.server.connections.state import CLOSED, RUNNING, WAITING
+from raftkv.server.connections.state import CLOSED, RUNNING, SUSPENDED, WAITING
 from raftkv.server.connections.transactions import exec_, watch
 from raftkv.store.slots import key_slot
 
@@ -128,8 +129,9 @@ class Dispatcher:
         """Return the part of new input that is RESP."""
         return data
 
-    def on_replied(self) -> None:
-        """Note that the last request in flight has replied. The next command has not started yet."""
+    def _tracker(self) -> Tracker | None:
+        """Return the table that must learn the keys of a tracking client's commands. With BCAST, the node's need not."""
+        return None if self.client.tracking is None or self.client.tracking.broadcast else self.node.tracking
 
     def on_closed(self) -> None:
         """Release what this dispatcher holds for its connection."""
@@ -214,6 +216,8 @@ class Dispatcher:
                 consumed = 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, handler)
             elif resolved.command.scope == "data" and self.client.transaction is None:
                 consumed = self._route_data(resolved, commands, at, raw)
+                if self.client.tracking is not None and consumed:
+                    self._track_if_suspended(resolved)
             else:
                 consumed = self._route_local(resolved)
                 if consumed and resolved.command.name == "PUBLISH":
@@ -268,8 +272,14 @@ class Dispatcher:
             if is_acl_error and resolved is not None and ends_transaction(resolved):
                 leave_transaction(client)
                 self.connection.select_paths()
+        self._end_caching_choice()
         self.connection.reply(error)
         return 1
+
+    def _end_caching_choice(self) -> None:
+        """CLIENT CACHING applies to the next command or transaction, even if that reads no key."""
+        if self.client.tracking is not None and self.client.transaction is None:
+            self.client.tracking.caching = None
 
     # ------------------------------------------------------------ route: data commands
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
@@ -359,16 +369,23 @@ class Dispatcher:
         """Start ``first`` and the admitted commands ``following`` it. The client has ``sent`` them, encoded as ``raw``."""
         client, counts, batch = self.client, None, [first.authorized, *following]
         client.socket_state.last_command = sent[-1][0] if following else first.command.full_name
-        if client.rights is not None or first.authorized is not first.argv:
+        if (tracker := None if client.tracking is None else self._tracker()) is not None:
+            batch = [ask_for_reads(argv, self.node.machine.cluster_version) for argv in batch]
+        if client.rights is not None or first.authorized is not first.argv or (tracker is not None and batch != sent):
             counts, raw = Counter(map(_NAME, sent)), raw if batch == sent else None
         request = PendingPipeline(self.replies, batch, len(batch), raw, counts)
-        if client.tracking is not None and not self.connection.is_tracked_by_proxy:
-            request.is_tracked = client.tracking.should_track_next() and kind == READ
+        if tracker is not None:
+            request.cached_reads = CachedReads(tracker, client, [first, *map(resolve, sent[1:])])
+            request.is_local_read = kind == READ and not self.connection.is_tracked_by_proxy
         request.first, request.mute = first, self.connection.is_next_muted()
         if raw is None and kind == WRITE and sum(map(len, first.argv)) > SMALL_BYTES:  # keep one copy while it waits
             request.raw, request.counts = encode_commands(batch), Counter(map(_NAME, sent))
             request.parsed = request.first = None
         self._submit(kind, request)
+
+    def _track_if_suspended(self, resolved: ResolvedCommand) -> None:
+        if self.connection.state is SUSPENDED and (tracker := self._tracker()) is not None:
+            self.connection.cached_reads = CachedReads(tracker, self.client, [resolved])
 
     def _submit(self, kind: int, request: PendingPipeline) -> None:
         """Start a request of ``kind`` READ or WRITE, which must also be the kind of any others in flight."""
@@ -399,6 +416,8 @@ class Dispatcher:
         if name in _FOLLOW_SLOT and self._is_for_another_shard(resolved):
             return 1
         if client.transaction is None or name in _IMMEDIATE:
+            if client.tracking is not None and client.transaction is not None and ends_transaction(resolved):
+                self._track_transaction(client.transaction, may_be_old=name != "EXEC")
             return self._execute(resolved, _SPECIAL.get(name))
         if command.name == "SELECT":
             resolved.argv = [resolved.argv[0], self.connection.context.resolve_database(resolved.argv[1])]
@@ -411,6 +430,15 @@ class Dispatcher:
         client.transaction.append(resolved)
         self.connection.reply(QUEUED)
         return 1
+
+    def _track_transaction(self, queue: list[ResolvedCommand], *, may_be_old: bool) -> None:
+        """A stored reply may go to a retry without tracking, so its scripts must not report their reads."""
+        if (tracker := self._tracker()) is not None:
+            for item in queue:
+                item.reports_reads = not may_be_old
+            self.connection.cached_reads = CachedReads(
+                tracker, self.client, queue, is_transaction=True, may_be_old=may_be_old
+            )
 
     def _is_for_another_shard(self, resolved: ResolvedCommand) -> bool:
         """Reject or redirect a server command, unless its keys or channels belong here. Return whether it was taken."""
@@ -491,6 +519,10 @@ class Dispatcher:
         its reply.
         """
         self.node.account.record_command(resolved, started, value, self.client)
+        if (reads := self.connection.cached_reads) is not None:
+            self.connection.cached_reads, value = None, reads.finish_value(value)
+        if self.client.tracking is not None and resolved.command.parent != "CLIENT":
+            self._end_caching_choice()
         if not self.connection.fast_path:
             self.connection.confirm_if_muted(resolved.command, value)
         self.connection.reply(value)

@@ -11,13 +11,12 @@ from collections.abc import Callable, Iterable
 from itertools import dropwhile, islice
 from typing import Final
 
-from raftkv.access.scripts import unwrap_script
-from raftkv.commands.registry import Argv, lookup
+from raftkv.commands.registry import Argv
 from raftkv.fast import parse
 from raftkv.machine.results import RowResults
-from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, slot_of_result
+from raftkv.server.client_state import Client, PendingRequest, slot_of_result
 from raftkv.server.connections.admission import attach_rights
-from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.cached_reads import CachedReads
 from raftkv.server.connections.reply_writer import ReplyWriter
 
 NO_KIND: Final = -1
@@ -60,6 +59,8 @@ class ReplyQueue(deque["PendingPipeline"]):
                 return
             request = self.popleft()
             request.reply = b""  # the read round or log entry keeps all its requests until the last is answered
+            if request.cached_reads is not None:
+                reply, request.cached_reads = request.cached_reads.finish(reply), None
             if not request.mute and not output.is_closed:
                 output.node.metrics.bytes_out += len(reply)
                 output.send(reply)
@@ -83,9 +84,11 @@ class PendingPipeline(PendingRequest):
     Commands that are not parsed have passed only the scan, which admits scripts. They get their user's rights here.
     """
 
-    __slots__ = ("_queue", "client", "counts", "first", "is_tracked", "mute", "reply")
+    __slots__ = ("_queue", "cached_reads", "client", "counts", "first", "is_local_read", "mute", "reply")
 
     client: Client
+    is_local_read: bool
+    """Whether the commands read the state that the client's tracking table follows. Set with ``cached_reads``."""
 
     def __init__(
         self,
@@ -102,8 +105,7 @@ class PendingPipeline(PendingRequest):
         self.parsed, self.count, self.raw = commands, count, raw
         self.database, self.counts, self.first = client.db, counts, None
         self.mute = False
-        self.is_tracked = False
-        """Whether this is the read of a client with CLIENT TRACKING on. Such a read is never batched."""
+        self.cached_reads: CachedReads | None = None
         self.reply: bytes | None = None
         self._queue = queue
 
@@ -140,31 +142,11 @@ class PendingPipeline(PendingRequest):
 
     def complete(self, results: RowResults) -> None:
         queue, result = self._queue, results[0]
-        if self.is_tracked and self.first is not None:
-            try:
-                track_reads(queue.output.node, self.client, (self.first,))
-            except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
-                queue.output.abandon("reply", error)
+        if self.cached_reads is not None and self.is_local_read:
+            self.cached_reads.renew()
         if type(result) is not bytes:
             if refusals := [error for _, error in result.errors if slot_of_result(error) is not None]:
                 queue.on_refusal(refusals[0])
                 result = result._replace(errors=[item for item in result.errors if slot_of_result(item[1]) is None])
             result = queue.output.check_replies(result)
         queue.completed(self, result)
-
-
-def track_reads(
-    node: ConnectionHost, client: Client, commands: Iterable[ResolvedCommand], *, local: bool = True
-) -> None:
-    """Register the keys that ``commands`` have just read for CLIENT TRACKING, so that the client is notified when they
-    change.
-
-    ``local`` is true if the keys were read from this node's state rather than on another node.
-    """
-    keys: list[bytes] = []
-    for resolved in commands:
-        argv = unwrap_script(resolved.argv)
-        command = resolved.command if argv is resolved.argv else lookup(argv)  # the client sent RAFT.AS itself
-        if not command.write:
-            keys += command.keys_of(argv)
-    (node.tracking.read if local and not client.eventual else node.tracking.read_elsewhere)(client, keys)

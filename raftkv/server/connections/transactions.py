@@ -27,7 +27,6 @@ from raftkv.server.commands.transactions import watch as check_watch
 from raftkv.server.connections.admission import authorize, take_transaction
 from raftkv.server.connections.connection import PENDING, Connection
 from raftkv.server.connections.held_replies import keys_of
-from raftkv.server.connections.reply_queue import track_reads
 from raftkv.server.connections.single_slot import SlotFollower, submit_group
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import key_slot
@@ -119,15 +118,13 @@ def exec_(
     if run is not None and len(data) < len(queue) and not is_relayed:
         raise CommandError("a session's transaction may hold data commands only")
 
-    tracked = client.tracking is not None and client.tracking.should_track_next()
-
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:
             connection.node.account.monitors.finished(client, [item.argv for item in queue])
         if result is not NIL_ARRAY:
             connection.node.account.record_transaction(client, client.db, data)
-        if tracked:
-            track_reads(connection.node, client, compress(queue, replicated), local=reads_only)
+        if reads_only and connection.cached_reads is not None:
+            connection.cached_reads.renew()
         if run is not None:
             result = run_reply(connection, result)
             if is_relayed and any(command.scope != "data" for command in commands):

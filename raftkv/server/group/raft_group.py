@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -390,6 +391,8 @@ class RaftGroup(Component):
     def apply_settings(self, settings: Settings) -> None:
         self.replica_service.apply_settings(settings)
         self._components.apply_settings(settings)
+        self._process.clients.tracking_keys_max = settings.tracking_table_max_keys or math.inf
+        self.tracking.trim()
 
     async def start(self) -> None:
         await self.replica_service.start()

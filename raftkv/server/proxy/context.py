@@ -86,6 +86,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     login: bytes = b""
     """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
     upkeep: Upkeep | None = None
+    tracked: bool = False
+    """Whether the client has CLIENT TRACKING on, so that its scripts are to report the keys that they read."""
 
     def reply_bytes_max(self, limit: int, clients_limit: float) -> int:
         """Return the limit for the replies of an exchange, given those for one client and for all."""
@@ -108,7 +110,10 @@ _DECODER: Final = msgspec.msgpack.Decoder(Context)
 
 def sender_of(client: Client, consistency: Consistency) -> Sender:
     """Return the client's current state."""
-    return Sender(client.user, Context(client.db, client.proto, consistency, client.name, client.address))
+    is_tracked = client.tracking is not None
+    return Sender(
+        client.user, Context(client.db, client.proto, consistency, client.name, client.address, tracked=is_tracked)
+    )
 
 
 def login_of(client: Client) -> bytes:

@@ -4,32 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import ResolvedCommand
 from raftkv.server.commands.watch import check_may_watch, parse_watch
-from raftkv.server.connections import SUSPENDED, Connection, Special, authorize
+from raftkv.server.connections import Connection, Special, Tracker, authorize
 from raftkv.server.proxy.connection import Clients, ProxyDispatcher
 from raftkv.server.proxy.info import has_keyspace, with_all_keys
-from raftkv.server.proxy.tracking import InFlight, ProxyTracking
+from raftkv.server.proxy.tracking import ProxyTracking
 from raftkv.server.proxy.watches import MergedWatch
 
 
 class ProxyPortDispatcher(ProxyDispatcher):
-    """Hands its tracking and its watch to the proxy as soon as the cluster is sharded.
+    """Hands its tracking and its watch to the proxy as soon as the cluster is sharded."""
 
-    A tracking client has one batch of commands in flight at a time. Its keys are recorded around the routing, whichever
-    path that takes.
-    """
-
-    __slots__ = ("_follows_shards", "_in_flight", "_merged_watch", "_tracking")
+    __slots__ = ("_follows_shards", "_merged_watch", "_tracking")
 
     def __init__(self, clients: Clients, tracking: ProxyTracking, connection: Connection) -> None:
         super().__init__(clients, connection)
         self.client.standalone = True
         self._tracking = tracking
-        self._in_flight: InFlight | None = None
         self._merged_watch: MergedWatch | None = None
         self._follows_shards = False
         """Whether the client has sent RAFT.STATUS, as raftkv's own does. That one expects log indexes in a watch, and
@@ -65,9 +59,10 @@ class ProxyPortDispatcher(ProxyDispatcher):
         info = self.connection.context.run(resolved.command, resolved.argv)
         return with_all_keys(self._router, self._sender, info) if has_keyspace(info) else info
 
-    def on_closed(self) -> None:
-        super().on_closed()
-        self.on_replied()
+    def _execute(self, resolved: ResolvedCommand, special: Special | None) -> int:
+        if resolved.command.name == "RAFT.STATUS":
+            self._follows_shards = True
+        return super()._execute(resolved, special)
 
     # ------------------------------------------------------------ CLIENT TRACKING
     async def _enable_tracking(self, resolved: ResolvedCommand) -> Reply:
@@ -75,48 +70,8 @@ class ProxyPortDispatcher(ProxyDispatcher):
         authorize(self.node, self.client, resolved)  # its permissions may have changed
         return self.connection.context.run(resolved.command, resolved.argv)
 
-    def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
-        client, options = self.client, self.client.tracking
-        if options is None or not self.connection.is_tracked_by_proxy:
-            return super()._route_data(resolved, commands, at, raw)
-        if self.replies:
-            return 0
-        self.on_replied()
-        consumed = super()._route_data(resolved, commands, at, raw)
-        keys: set[bytes] = set()
-        for argv in commands[at : at + consumed]:
-            keys |= self._tracking.cached_keys(client, [argv], is_tracked=options.should_track_next())
-        self._on_started(keys)
-        return consumed
-
-    def _execute(self, resolved: ResolvedCommand, special: Special | None) -> int:
-        client, options, name = self.client, self.client.tracking, resolved.command.name
-        if name == "RAFT.STATUS":
-            self._follows_shards = True
-        if options is None or not self.connection.is_tracked_by_proxy or name not in {"EXEC", "RAFT.ONCE"}:
-            return super()._execute(resolved, special)
-        self.on_replied()
-        queue = [item.argv for item in client.transaction or () if item.command.scope == "data"]
-        keys = self._tracking.cached_keys(client, queue, is_tracked=options.should_track_next())
-        consumed = super()._execute(resolved, special)
-        self._on_started(keys, may_be_old=name == "RAFT.ONCE")
-        return consumed
-
-    def _on_started(self, keys: set[bytes], *, may_be_old: bool = False) -> None:
-        self._in_flight = self._tracking.begin(self.client, keys)
-        if may_be_old:
-            self._in_flight.changed |= keys
-        if not self.replies and self.connection.state is not SUSPENDED:
-            self.on_replied()
-
-    def on_replied(self) -> None:
-        if self._in_flight is not None:
-            commands, self._in_flight = self._in_flight, None
-            self._tracking.end(commands)
-
-    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
-        super().finish(resolved, started, value)
-        self.on_replied()
+    def _tracker(self) -> Tracker | None:
+        return self._tracking if self.connection.is_tracked_by_proxy else super()._tracker()
 
     # ------------------------------------------------------------ RAFT.WATCH
     async def _start_watch(self, resolved: ResolvedCommand) -> Reply:

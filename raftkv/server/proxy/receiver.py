@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftkv.access.scripts import AS, mark_proxied
+from raftkv.access.scripts import AS, ask_for_reads, mark_proxied
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.fast.plain import READ, WRITE
@@ -251,8 +252,12 @@ class UpstreamReceiver(Dispatcher):
 
     # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:
-        if self._announced.scripts and not self.client.eventual:
-            _mark_scripts(request, self.node.machine.cluster_version, restricted=self.client.rights is not None)
+        if self._announced.scripts:
+            version, restricted = self.node.machine.cluster_version, self.client.rights is not None
+            if not self.client.eventual:
+                _mark_scripts(request, version, restricted=restricted)
+            if self._announced.tracked:
+                _change_scripts(request, lambda argv: ask_for_reads(argv, version), restricted=restricted)
         super().send(kind, request)
 
     def _is_login_outdated(self) -> bool:
@@ -298,12 +303,16 @@ def _is_failure(command: Command, value: Reply) -> bool:
 @versioned
 def _mark_scripts(request: PendingRequest, _version: int, *, restricted: bool) -> None:
     """Have apply refuse those calls of the request's scripts that would see only this shard's keys."""
+    _change_scripts(request, mark_proxied, restricted=restricted)
+
+
+def _change_scripts(request: PendingRequest, change: Callable[[Argv], Argv], *, restricted: bool) -> None:
     group = request.group
     if group is None or group.kind in {PLAIN, TXN}:
         if request.counts is None and request.client is not None and not isinstance(request, PendingGroup):
             request.counts = Counter(argv[0] for argv in request.commands)  # type: ignore[misc]  # a pipeline has the slot
         # A restricted user's script that carries no rights must stay as it is, and be refused.
-        request.parsed = [argv if restricted and argv[0] != AS else mark_proxied(argv) for argv in request.commands]
+        request.parsed = [argv if restricted and argv[0] != AS else change(argv) for argv in request.commands]
         request.raw = encode_commands(request.parsed)
         if group is not None:
             request.group = group._replace(data=request.raw)  # type: ignore[misc]  # so has any request with a group

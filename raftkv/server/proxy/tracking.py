@@ -15,18 +15,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.machine.authors import NO_AUTHOR
 from raftkv.protocol.replies import Push
-from raftkv.server.client_state import LINEARIZABLE, Client, PendingRequest, ResolvedCommand, resolve
+from raftkv.server.client_state import LINEARIZABLE, Client, Flight, PendingRequest
 from raftkv.server.proxy.context import Context, Sender
 from raftkv.server.proxy.feed import Feed, open_feed
-from raftkv.server.proxy.router import Router, keys_in
+from raftkv.server.proxy.router import Router
 from raftkv.server.telemetry import contain
 from raftkv.server.tracking import Tracking
 from raftkv.store.slots import key_slot
@@ -41,18 +39,6 @@ CLIENT_NAME: Final = "proxy-tracking"
 """The client name under which a shard sees the connection."""
 
 
-@dataclass(slots=True, eq=False)
-class InFlight:
-    """Commands of one client whose replies have not been sent."""
-
-    client: Client
-    keys: set[bytes]
-    """The keys whose values the client may cache."""
-    flushes: int
-    """The number of flushes before the commands started."""
-    changed: set[bytes] = field(default_factory=set)
-
-
 class ProxyTracking:
     """Serves the tracking clients of a node's proxy port, once the cluster is sharded."""
 
@@ -63,8 +49,6 @@ class ProxyTracking:
         self._live: set[int] = set()
         """The shards whose changes are arriving."""
         self._went_live = asyncio.Event()
-        self._flushes = 0
-        self._in_flight: dict[bytes, list[InFlight]] = {}
         self._early: dict[int, Client] = {}
         """The clients that may still get replies to commands from before the cluster was sharded."""
         self._user = ""
@@ -96,43 +80,30 @@ class ProxyTracking:
                 self._early[client.id] = client
                 self._table.flush(client)
 
-    def cached_keys(self, client: Client, commands: Iterable[Argv], *, is_tracked: bool) -> set[bytes]:
-        """Return the keys whose values the client may cache from these commands. With NOLOOP, it caches its writes."""
-        options, keys = client.tracking, set()
-        assert options is not None
-        for argv in commands:
-            if isinstance(resolved := resolve(unwrap_script(argv)), ResolvedCommand):
-                found, writes = keys_in(resolved.command, resolved.argv), resolved.command.write
-                if is_tracked and not writes:
-                    keys.update(found)
-                elif options.no_loop if writes else options.broadcast:
-                    keys.update(key for key in found if self._table.covers(client, key))
-        return keys
+    def caches_unasked(self, client: Client, key: bytes, *, is_written: bool) -> bool:
+        """Return whether the client may cache a key that is not tracked for this command: what it reads with BCAST, and
+        what it writes with NOLOOP.
+        """
+        options = client.tracking
+        is_cached = options is not None and (options.no_loop if is_written else options.broadcast)
+        return is_cached and self._table.covers(client, key)
 
-    def begin(self, client: Client, keys: set[bytes]) -> InFlight:
-        """Record that commands have started. The client has no other commands in flight."""
+    def begin(self, client: Client) -> Flight:
+        """Record that commands start. Those from before the cluster was sharded have been answered."""
         if self._early.pop(client.id, None) is not None:
             self._table.flush(client)
-        commands = InFlight(client, keys, self._flushes)
-        for key in keys:
-            self._in_flight.setdefault(key, []).append(commands)
-        return commands
+        return self._table.begin(client)
 
-    def end(self, commands: InFlight) -> None:
-        """Record that the replies have been sent: invalidate the keys that may be stale already, and track the rest."""
-        client, keys, owners = commands.client, commands.keys, self._router.owners
-        for key in keys:
-            self._in_flight[key].remove(commands)
-            if not self._in_flight[key]:
-                del self._in_flight[key]
-        if client.tracking is None:
-            return
-        stale = keys
-        if commands.flushes == self._flushes and not client.eventual:
-            stale = commands.changed | {key for key in keys if owners[key_slot(key)] not in self._live}
-        self._table.read_elsewhere(client, stale)
-        if not client.tracking.broadcast:
-            self._table.read(client, keys - stale)
+    def end(self, client: Client, flight: Flight | None, keys: Iterable[bytes]) -> None:
+        """Record that the replies are being sent: invalidate the keys that may be stale already, and track the rest."""
+        keys, owners = {*keys}, self._router.owners
+        unfollowed = {key for key in keys if owners[key_slot(key)] not in self._live}
+        self._table.read_elsewhere(client, unfollowed)
+        self._table.end(client, flight, keys - unfollowed)
+
+    def flush(self, client: Client) -> None:
+        """Tell one client to invalidate its whole cache."""
+        self._table.flush(client)
 
     # ------------------------------------------------------------ the table's source of changes
     def listen(self, _listener: Any, *, wanted: bool) -> None:
@@ -146,20 +117,15 @@ class ProxyTracking:
 
     def _on_invalidation(self, keys: list[bytes] | None) -> None:
         if keys is None:
-            self._flush()
+            self._table.replaced()
         for key in keys or ():
             self._table.changed(0, key)
-            for commands in self._in_flight.get(key, ()):
-                commands.changed.add(key)
-
-    def _flush(self) -> None:
-        self._flushes += 1
-        self._table.replaced()
 
     # ------------------------------------------------------------ shards
     def step(self) -> None:
         """Follow every shard while there are tracking clients. Called periodically."""
         now = self._router.node.now
+        self._table.trim()
         if clients := self._table.clients.values():
             # A client that disables its own user stays connected, but the shards refuse new connections of that user.
             enabled = (item.user for item in clients if self._router.node.access.effective_user(item.user).enabled)
@@ -184,7 +150,7 @@ class ProxyTracking:
     def _on_lost(self, shard: int) -> None:
         if shard in self._live:
             self._live.remove(shard)
-            self._flush()
+            self._table.replaced()
 
     async def _follow(self, shard: int) -> None:
         router = self._router
@@ -203,7 +169,7 @@ class ProxyTracking:
     async def _stay_live(self, shard: int, feed: Feed) -> None:
         await self._ask(feed, [b"CLIENT", b"TRACKING", b"ON", b"BCAST"])
         await self._ask(feed, [b"RAFT.TOKEN"])
-        self._flush()
+        self._table.replaced()
         self._live.add(shard)
         self._went_live.set()
         while True:

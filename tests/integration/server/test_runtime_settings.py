@@ -371,6 +371,19 @@ def slowlog_max_len(node):
 
 
 @check
+def tracking_table_max_keys(node):
+    cache = node.connect()
+    cache.do("HELLO", 3)
+    cache.do("CLIENT", "TRACKING", "ON")
+    cache.do("MGET", "a", "b", "c")
+    node.set(tracking_table_max_keys=2)
+    assert cache.read() == ("push", [("bulk", b"invalidate"), ("array", [("bulk", b"a")])])
+    node.set(tracking_table_max_keys=0)
+    cache.do("MGET", "d", "e")
+    assert node.info("tracking_total_keys") == "4"
+
+
+@check
 def analytics(node):
     assert code(node.do("HOTKEYS")) is None
     node.set(analytics="no")

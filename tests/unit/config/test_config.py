@@ -425,7 +425,7 @@ def test_ignored_redis_settings_are_accepted_shown_and_documented():
 def test_ignored_redis_settings_are_accepted_in_the_file_and_the_environment(tmp_path):
     file = tmp_path / "raftkv.toml"
     file.write_text('lua-time-limit = 100\nrepl_backlog_size = "64mb"\n[server]\nactivedefrag = true\n')
-    assert load(file, {"RAFTKV_TRACKING_TABLE_MAX_KEYS": "0"}, {}) == Settings()
+    assert load(file, {"RAFTKV_LATENCY_MONITOR_THRESHOLD": "5"}, {}) == Settings()
     file.write_text('lua-time-limit = "soon"\n')
     with pytest.raises(ConfigError, match=r"lua-time-limit = 'soon' \(.*raftkv.toml:1\) is invalid"):
         load(file, {}, {})

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.server.client_state import Client, ClientRegistry, TrackingOptions
-from raftkv.server.tracking import MAX_INVALIDATIONS, Tracking
+from raftkv.server.tracking import MAX_INVALIDATIONS, RECENT_CHANGES_MAX, Tracking
 
 
 class World:
@@ -83,6 +83,43 @@ def test_nothing_stale_is_kept(steps):
     world.run_loop()
     for client in world.clients:
         assert all(world.values.get(key) == value for key, value in client.cache.items())
+
+
+@given(st.lists(st.one_of(STEPS, st.tuples(st.sampled_from(["start", "run", "reply"]), KEYS)), max_size=40))
+def test_nothing_stale_is_kept_of_a_reply_that_arrives_late(steps):
+    world, flights, values = World(), {}, {}
+    who = world.clients[0]
+    for action, *details in steps:
+        if action == "write":
+            world.write(*details)
+        elif action == "turn":
+            world.run_loop()
+        elif action == "replaced":
+            world.values = {key: object() for key in world.values}
+            world.tracking.replaced()
+        elif action == "start" and details[0] not in flights:
+            flights[details[0]] = world.tracking.begin(who.client)
+        elif action == "run" and details[0] in flights:
+            values[details[0]] = world.values.get(details[0])
+        elif action == "reply" and details[0] in values:
+            world.tracking.end(who.client, flights.pop(details[0]), details)
+            who.cache[details[0]] = values.pop(details[0])
+    world.run_loop()
+    assert all(world.values.get(key) == value for key, value in who.cache.items())
+
+
+def test_a_request_that_outlasts_the_remembered_changes_has_only_stale_keys():
+    world = World()
+    old, young = world.clients
+    old_flight = world.tracking.begin(old.client)
+    for number in range(RECENT_CHANGES_MAX):
+        world.write(b"%d" % number, 1)
+    young_flight = world.tracking.begin(young.client)
+    world.write(b"last", 1)
+    world.tracking.end(old.client, old_flight, [b"0"])
+    world.tracking.end(young.client, young_flight, [b"0", b"last"])
+    world.run_loop()
+    assert (old.invalidated, young.invalidated) == ([[b"0"]], [[b"last"]])
 
 
 def test_too_many_invalidations_become_a_full_flush():

@@ -347,4 +347,6 @@ def test_a_held_read_is_invalidated_after_its_reply(node):
     node.ask(node.connect(), "SET b new")
     peer.read()
     node.end("give")
-    assert peer.read() == MOVED + b"_\r\n>2\r\n$10\r\ninvalidate\r\n*2\r\n$1\r\na\r\n$1\r\nb\r\n"
+    assert peer.read() == MOVED + b"_\r\n" + b"".join(
+        b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\n%c\r\n" % key for key in b"ab"
+    )
