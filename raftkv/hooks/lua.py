@@ -22,7 +22,7 @@ from raftkv.rules import versioned
 from raftkv.scripting import Engine, Program, parse_library_shebang
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
-from raftkv.versions import V9
+from raftkv.versions import PORTABLE_ARITHMETIC, V9, V10
 from raftkv.work import HOOK_CALL, WorkBudget
 
 _START_STEPS: Final = 1500
@@ -90,10 +90,12 @@ class LuaCalls:
         self._library = library
         self._runtimes: dict[tuple[int, bool], ScriptRuntime] = {}
         self._programs: dict[tuple[bytes, bytes], Program] = {}
+        self._chosen: dict[tuple[bytes, int, bool], ScriptRuntime] = {}
 
     def forget_programs(self) -> None:
         """Release the source code of functions that may no longer be bound."""
         self._programs.clear()
+        self._chosen.clear()
 
     def before(
         self,
@@ -170,16 +172,31 @@ class LuaCalls:
     def _call(self, ctx: Context, hook: Hook, key: bytes, args: Argv, budget: WorkBudget, *, reads: bool) -> Reply:
         """Return the function's result or error. Raises CommandError if ``budget`` does not allow the call."""
         budget.spend(_START_STEPS + _ARG_STEPS * len(args) + sum(map(len, args)) // _BYTES_PER_STEP)
-        runtime = self._runtimes.get((ctx.version, reads))
-        if runtime is None:
-            runtime = self._runtimes[ctx.version, reads] = ScriptRuntime(ctx.version, HOOK_CALL.units)
-        result = runtime.run(ctx, self._program(hook), [b"FCALL", hook.source, b"1", key, *args], 1, None, reads=reads)
+        program = self._program(hook)
+        runtime = self._chosen.get((program.code, ctx.version, reads)) or self._choose(program, ctx.version, reads)
+        result = runtime.run(ctx, program, [b"FCALL", hook.source, b"1", key, *args], 1, None, reads=reads)
         assert isinstance(runtime.engine, Engine)
         steps = runtime.engine.steps_spent
         budget.charge(steps)
         if steps > HOOK_CALL.units and isinstance(result, CommandError):
             return HOOK_CALL.error(ctx.version)
         return result
+
+    def _choose(self, program: Program, version: int, reads: bool) -> ScriptRuntime:
+        """Return the interpreter for a library. As with FCALL, one that has no room for guards keeps that of version 10."""
+        runtime = self._runtime(version, reads)
+        if version in PORTABLE_ARITHMETIC:
+            try:
+                runtime.engine.check(program)
+            except CommandError:
+                runtime = self._runtime(V10, reads)
+        self._chosen[program.code, version, reads] = runtime
+        return runtime
+
+    def _runtime(self, version: int, reads: bool) -> ScriptRuntime:
+        if (version, reads) not in self._runtimes:
+            self._runtimes[version, reads] = ScriptRuntime(version, HOOK_CALL.units)
+        return self._runtimes[version, reads]
 
     def _program(self, hook: Hook) -> Program:
         """Return the function's code. Building the index of FCALL could enter the interpreter of a running script."""

@@ -19,7 +19,7 @@ def test_a_script_across_shards_tracks_what_it_reads(sharded, form):
     port = sharded.proxy_ports[0][0]
     with Listener(port) as own, Listener(port) as other:
         near, far = (Scene(own, other, sharded.key_in(shard).encode()) for shard in (0, 1))
-        words = f"redis.call('GET', KEYS[1]) {READ}", 3, near.a, far.a, far.b, far.b
+        words = f"redis.call('GET', KEYS[1]) {READ}", 2, near.a, far.a, far.b
         if form == "MULTI":
             assert near.transaction(("INCR", near.c), ("EVAL", *words)) == [1, None]
         else:

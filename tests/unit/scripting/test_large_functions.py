@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.access.scripts import ALL_RULES
 from raftkv.commands.scripts.function_index import get_function_index
 from raftkv.commands.scripts.runtime import get_runtime
 from raftkv.scripting import layout
@@ -46,8 +47,11 @@ def test_a_stored_library_without_registers_for_guards_keeps_its_interpreter():
     wide = f"local function wide(t) math.max({'t, ' * 245}t + t) end"
     code = f"#!lua name=old\n{wide} redis.register_function('f', function() return redis.call('INCR', 'n') end)"
     assert replica.run("FUNCTION", "LOAD", code) == b"old"
+    assert replica.run("RAFT.AS", ALL_RULES, "", "HOOK.ADD", "count", "key", "AFTER", "f") == "OK"
     replica.version = LATEST
     assert replica.run("FCALL", "f", 0) == 1
+    replica.run("SET", "key", 1)
+    assert replica.run("GET", "n") == b"2"
     library = replica.machine.keyspace.library
     assert get_function_index(library, LATEST).find(b"f").runtime is get_runtime(library, V10)
 
