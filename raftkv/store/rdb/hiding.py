@@ -39,7 +39,7 @@ def hide(file: IO[bytes], hidden: Sequence[range]) -> None:
     insertions = [(HEAD_BYTES, _aux(_NOTICE, len(notice)) + notice)]
     insertions += [(record.start, _aux(HIDDEN_KEY, len(record))) for record in hidden]
     end, shift = file.seek(0, 2) - TAIL_BYTES, sum(len(text) for _, text in insertions)
-    file.truncate(file.seek(end + shift))
+    file.seek(end + shift)  # which lies beyond the old checksum
     file.write(bytes([EOF]))
     for at, text in reversed(insertions):
         while end > at:
