@@ -13,6 +13,7 @@ from raftkv.server.proxy import sessions
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.server.shards.transactions import turns
+from raftkv.server.shards.transactions.probes import Prober
 
 LOST_REPLY = "injected: a reply to a proxy was lost"
 """The line that :func:`lose_replies_to_proxies` adds to the node's log for each reply."""
@@ -76,6 +77,11 @@ def hold_replies_with(word, path):
 
     inject(Upstream, "_collect", hold)
     inject(Upstream, "connection_lost", lose)
+
+
+def skip_probes():
+    """Run blocking commands in several slots as transactions at once."""
+    inject(Prober, "_questions", lambda *_args: {})
 
 
 def shorten_sessions_of_writes(seconds):

@@ -1,5 +1,5 @@
 """Apply did not limit the cold values of a single command, so the client's node refused it before the log. The catalog had
-no settings.
+no settings. Blocking commands in several slots always ran as transactions.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.catalog import control
 from raftkv.server.client_state import PendingRequest
+from raftkv.server.shards.transactions import probes
 from raftkv.server.writes import screening
 from raftkv.server.writes.screening import RETURNING_WRITES, without_refused
 from raftkv.store.database.loads import too_much_cold_data
@@ -25,6 +26,11 @@ from raftkv.store.database.loads import too_much_cold_data
 @replaces(control._has_settings)
 def _has_no_settings(_version: int) -> bool:
     return False
+
+
+@replaces(probes.EmptyKeys._answer)
+def _always_run(*_args: object) -> probes.Answer:
+    return probes.Answer(must_run=True)
 
 
 @replaces(screening.screen_cold_values)

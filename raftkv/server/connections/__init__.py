@@ -1,6 +1,7 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.across_slots import (
+    caller_of,
     can_reach_any_key,
     check_caller,
     exec_across_slots,
@@ -48,6 +49,7 @@ __all__ = [
     "address_of",
     "authorize",
     "blocking_timeout_ms",
+    "caller_of",
     "can_reach_any_key",
     "check_caller",
     "close_if_disconnected",

@@ -1,25 +1,32 @@
 """Blocking commands with keys in several slots.
 
 No shard can queue such a command in its log, because two shards would then serve it at once. So it runs as a transaction,
-which does not wait. While that finds nothing, the proxy waits on all its shards without consuming, and runs it again.
+which does not wait, and only once its keys seem to have data. Until then, the proxy waits on all its shards without
+consuming. A nil needs an instant at which all keys were empty, which a probe finds without locks.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import cached_property
 from typing import Final
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.machine.shards.transaction_orders import KEEP_MS
 from raftkv.protocol.encoder import encode
-from raftkv.server.connections import transact
+from raftkv.protocol.replies import NIL_ARRAY
+from raftkv.server.connections import caller_of, transact
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
+from raftkv.server.proxy.router import keys_in
 from raftkv.store.slots import key_slot
 
 RETRY_S: Final = 0.1
+PROBE_S: Final = 0.02
+CONTENDED_S: Final = 1.0
+"""After its timeout, a command probes keys that keep changing for this long, and then locks them."""
 OUTCOME_S: Final = KEEP_MS / 1000
 """A pop that may have committed is not given up while the shards remember it, since its element would be lost."""
 _MOVE_BACK: Final = b"""if redis.call('LPOS', KEYS[1], ARGV[3]) then
@@ -40,22 +47,58 @@ class BlockedAcrossSlots(BlockedCommand):
 
     async def run(self) -> bytes:
         """Return the encoded reply. An outage is an error only if the keys could not be read once before the timeout."""
-        began, argv, nil = self._loop.time(), None, None
+        began, argv, nil = self._loop.time(), None, encode(NIL_ARRAY, self._sender.context.proto)
+        patient_until = began + self._router.node.settings.request_timeout_ms / 1000
+        was_empty = is_woken = False
         while True:
             try:
                 argv = argv or await self._pin_last_ids()
-                if (reply := await self._attempt(argv)) not in NILS:
-                    return reply
+                reply = await (self._take(argv) if is_woken else self._look(argv))
             except RaftKVError as error:
                 if not self._may_repeat(error):
                     return encode(error, 2)
-                if self._is_over:
-                    return nil or encode(error, 2)
+                if self._is_over and (was_empty or self._loop.time() >= patient_until):
+                    return nil if was_empty else encode(error, 2)
                 await asyncio.sleep(RETRY_S)
-            else:
-                nil = reply
-                if self._is_over or not await self._wait(argv, began):
-                    return nil
+                is_woken = False
+                continue
+            if reply is not None and reply not in NILS:
+                return reply
+            was_empty |= reply is not None
+            is_woken = not self._is_over and await self._wait(argv, began)
+            if not is_woken and (was_empty or self._is_ending):
+                return nil
+
+    async def _look(self, argv: Argv) -> bytes | None:
+        """Return the reply, for which empty keys need no transaction. Return None if other clients are taking what the
+        keys hold, so that the command should wait for its turn. One that can no longer wait probes again instead.
+        """
+        node, sender = self._router.node, self._sender
+        contended_until = self._loop.time() + CONTENDED_S
+        while True:
+            found = await node.shards.probe(sender.context.db, argv, caller_of(node, sender.user))
+            if found.is_empty:
+                return encode(NIL_ARRAY, sender.context.proto)
+            if found.must_run or found.elements > node.shards.control.waiters.popping.get(self._keys, 0):
+                return await self._take(argv)
+            if not self._is_over:
+                return None
+            if self._loop.time() >= contended_until:
+                return await self._take(argv)
+            await asyncio.sleep(PROBE_S)
+
+    @cached_property
+    def _keys(self) -> tuple[int, frozenset[bytes]]:
+        return self._sender.context.db, frozenset(keys_in(self._resolved.command, self._resolved.argv))
+
+    async def _take(self, argv: Argv) -> bytes:
+        popping = self._router.node.shards.control.waiters.popping
+        popping[self._keys] = popping.get(self._keys, 0) + 1
+        try:
+            return await self._attempt(argv)
+        finally:
+            if others := popping.pop(self._keys) - 1:
+                popping[self._keys] = others
 
     async def _attempt(self, argv: Argv) -> bytes:
         user, context = self._sender.user, self._sender.context

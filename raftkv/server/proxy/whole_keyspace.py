@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from functools import partial
+from typing import Final
 
-from raftkv.errors import CommandError
-from raftkv.protocol.replies import Raw, Reply
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.protocol.replies import NIL_ARRAY, Raw, Reply
 from raftkv.server.client_state import LINEARIZABLE, Client, ResolvedCommand, slot_of_result
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
@@ -19,6 +20,7 @@ from raftkv.server.connections import (
     Connection,
     Special,
     blocking_timeout_ms,
+    caller_of,
     ends_transaction,
     exec_across_slots,
     exec_once_across_slots,
@@ -34,6 +36,8 @@ from raftkv.server.proxy.pipelines import run_parsed
 from raftkv.server.proxy.router import Router
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
+
+_NO_REPLIES: Final = b"*0\r\n"
 
 
 def handler_of(router: Router, client: Client, resolved: ResolvedCommand) -> Special | None:
@@ -101,7 +105,8 @@ async def _run(router: Router, connection: Connection, resolved: ResolvedCommand
 
 async def _run_in_session(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     """Run a command once. A blocking one waits first, and finds nothing if another client is faster: the session stores
-    whatever its only attempt returns.
+    whatever its only attempt returns. An earlier attempt may have popped, so empty keys too need the session's log entry.
+    That is a transaction without commands, which takes no lock.
     """
     node, client = connection.node, connection.client
     session, inner = parse_run(resolved.argv), resolved.unwrap()
@@ -110,8 +115,18 @@ async def _run_in_session(router: Router, connection: Connection, resolved: Reso
         ready = node.shards.wait_until_ready(client.db, inner.argv, timeout_ms / 1000 if timeout_ms else None)
         await while_blocked(connection.context, ready)
     await router.scripts.share([inner.authorized])
-    pending = transact(node, client.user, client.db, client.proto, [inner.authorized], session=session)
-    return _redirected(router, Raw(await pending))
+    is_empty = timeout_ms is not None and await _are_keys_empty(connection, inner)
+    commands = [] if is_empty else [inner.authorized]
+    reply = await transact(node, client.user, client.db, client.proto, commands, is_multi=is_empty, session=session)
+    return NIL_ARRAY if timeout_ms is not None and reply == _NO_REPLIES else _redirected(router, Raw(reply))
+
+
+async def _are_keys_empty(connection: Connection, resolved: ResolvedCommand) -> bool:
+    node, client = connection.node, connection.client
+    try:
+        return (await node.shards.probe(client.db, resolved.argv, caller_of(node, client.user))).is_empty
+    except RaftKVError:
+        return False  # a transaction waits for the shard
 
 
 def _redirected(router: Router, reply: Reply) -> Reply:

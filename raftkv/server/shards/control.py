@@ -23,6 +23,7 @@ from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.loss_check import LossCheck
 from raftkv.server.shards.transactions.participant import Participant
+from raftkv.server.shards.transactions.probes import EmptyKeys, Prober
 from raftkv.server.shards.transactions.readiness import Readiness
 from raftkv.server.shards.transactions.recovery import Recovery
 from raftkv.server.shards.transactions.turns import Turns
@@ -57,6 +58,8 @@ class ShardControl:
         self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
         self.waiters = Waiters(replica, view, rpc)
         self.readiness = Readiness(replica, rpc)
+        self.prober = Prober(replica, view, rpc)
+        self.empty_keys = EmptyKeys(replica, rpc, self.participant)
         self.mover = Mover(replica, view, rpc, self.participant.queue)
         self.coordinator = Coordinator(replica, view, rpc)
         self.administration = Administration(replica, rpc, self.gossip)

@@ -30,6 +30,7 @@ from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replic
 from raftkv.server.shards.rpc import TIMEOUT_S, Handler
 from raftkv.server.shards.statistics import ShardStatistics, read_statistics
 from raftkv.server.shards.tasks import Done, Steps, T, Task
+from raftkv.server.shards.transactions.probes import Finding
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transport import TunnelTransport
 from raftkv.server.shards.view import ShardView
@@ -138,6 +139,10 @@ class Shards:
     def take_turn(self, claim: Claim, run: Callable[[], None]) -> None:
         """See :meth:`Turns.take`."""
         self.control.turns.take(claim, run)
+
+    def probe(self, database: int, argv: Argv, caller: Caller | None) -> asyncio.Future[Finding]:
+        """Look, without locks, at the keys of a blocking command on any shards (:meth:`Prober.probe`)."""
+        return self.spawn(self.control.prober.probe(database, argv, caller))
 
     def wait_until_ready(
         self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0

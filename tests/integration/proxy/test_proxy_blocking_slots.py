@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -12,8 +12,10 @@ from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin.connection import ReplyError
 from raftkv.admin.resp import encode
+from raftkv.client import RaftKV
 from tests.injected.limits import reserve_elements_longer
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.injected.proxy import skip_probes
+from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
 from tests.ports import free_ports
 
 
@@ -129,6 +131,40 @@ def test_waiting_logs_nothing(sharded, admin, other, apart):
         assert sorted(worker.read() for worker in workers) == sorted([key, b"job"] for key in apart)
 
 
+def transactions(connection):
+    """Return how many transactions the connection's node has coordinated, in one shard and in several."""
+    info = connection.request("INFO", "sharding")
+    return [int(info.partition(b"transactions_%b:" % kind)[2].split()[0]) for kind in (b"one_shard", b"several_shards")]
+
+
+@pytest.mark.parametrize(
+    "poll", ["BRPOP A B 0.01", "BZMPOP 0.01 2 A B MIN", "BLMOVE A B LEFT LEFT 0.01", "XREAD BLOCK 10 STREAMS A B $ $"]
+)
+def test_polling_empty_keys_runs_no_transaction(proxy, keys, poll):
+    before = transactions(proxy)
+    assert proxy.request(*({"A": keys[0], "B": keys[1]}.get(word, word) for word in poll.split())) is None
+    assert transactions(proxy) == before
+
+
+def test_workers_that_arrive_together_do_not_all_try_to_take_one_element(sharded, admin, apart):
+    with ExitStack() as stack:
+        workers = [stack.enter_context(sharded.connect_proxy()) for _ in range(40)]
+        admin.request("RPUSH", apart[1], "job")
+        before = sum(transactions(admin))
+        for worker in workers:
+            worker.send(encode(("BLPOP", *apart, "0.2")))
+        assert [*filter(None, (worker.read() for worker in workers))] == [[apart[1], b"job"]]
+        assert sum(transactions(admin)) - before < len(workers) // 2
+
+
+def test_the_python_client_locks_no_empty_keys(sharded, admin, other, apart):
+    with RaftKV(sharded[0].addresses) as client:
+        before = [transactions(node)[1] for node in (admin, other)]
+        assert client.blpop(apart, 0.01) is None
+        assert client.blmove(*apart, 0.01, "LEFT", "LEFT") is None
+        assert [transactions(node)[1] for node in (admin, other)] == before
+
+
 def test_the_longest_waiter_of_all_nodes_is_served(tmp_path):
     with ExitStack() as stack:
         sharded = ShardedCluster(tmp_path, ports=free_ports, proxy=True, fsync="no", **SHORT_SEGMENTS)
@@ -227,8 +263,19 @@ def test_waits_survive_the_first_add_a_move_and_failovers(make_sharded):
         assert [workers["pop"].read(), workers["move"].read()] == [[b"b", b"job"]] * 2
 
 
-def test_a_pop_in_doubt_outlasts_the_request_timeout(make_sharded):
-    sharded = make_sharded(2, proxy=True, fsync="no", request_timeout_ms=1000)
+@pytest.fixture
+def without_probes(tmp_path):
+    settings = SHORT_SEGMENTS | {"fsync": "no", "request_timeout_ms": 1000}
+    with closing(ShardedCluster(tmp_path, ports=free_ports, proxy=True, **settings)) as sharded:
+        sharded.prepare().patches[0] = Patch.of(skip_probes)
+        sharded.start(2)
+        yield sharded
+        for shard in sharded.shards:
+            assert_no_internal_errors(shard)
+
+
+def test_a_pop_in_doubt_outlasts_the_request_timeout(without_probes):
+    sharded = without_probes
     source, target = (sharded.key_in(1, name) for name in ("source", "target"))
     with sharded.connect_proxy() as worker:
         worker.request("RPUSH", source, "job")

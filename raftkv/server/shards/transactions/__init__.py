@@ -9,5 +9,6 @@ lock_queue    lets them wait for locks in the order of their arrival
 completion    commits the other parts of a decided transaction, and confirms it
 recovery      ends the transactions whose coordinator has fallen silent
 loss_check    notices that another shard has lost its parts
+probes        find out, without locks, that the keys of a blocking command are empty
 waiters       lets blocking commands wait for keys on any shards; ``readiness`` tells it of them, on each leader
 """

@@ -7,6 +7,7 @@ from __future__ import annotations
 import math
 from bisect import insort
 from collections import Counter
+from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
@@ -53,6 +54,8 @@ class Waiters:
         self._following: Task | None = None
         self._is_scheduled = False
         self.count = 0
+        self.popping: dict[Hashable, int] = {}
+        """How many of this node's clients are running a blocking command now, by its database and keys."""
 
     async def wait(self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0) -> bool:
         """Wait until a key may serve a blocking command. Return False if the timeout comes first.
