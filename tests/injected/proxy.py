@@ -79,6 +79,11 @@ def hold_replies_with(word, path):
     inject(Upstream, "connection_lost", lose)
 
 
+def lose_receipts():
+    """Close the connection to a shard in place of each receipt."""
+    inject(Upstream, "give_receipt", lambda self: self.transport.abort())
+
+
 def skip_probes():
     """Run blocking commands in several slots as transactions at once."""
     inject(Prober, "_questions", lambda *_args: {})

@@ -22,7 +22,7 @@ from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest, WatchedKey, commands_in, encode_group
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.parser import parse_commands
-from raftkv.server.blocking import BlockedRequest, EncodedReply
+from raftkv.server.blocking import BlockedRequest, EncodedReply, Recipient
 from raftkv.server.client_state import is_stored, slot_of_reply
 from raftkv.server.commands.slots import raft_slots
 from raftkv.server.connections import MovedError
@@ -47,6 +47,7 @@ class Connection:
     """
 
     redirects = True
+    recipient = Recipient.CLIENT
 
     def __init__(self, node: ShardNode, lag: int) -> None:
         self.node = node
@@ -157,6 +158,7 @@ class Connection:
         if not self._is_closed:
             self._has_blocked = True
             request = BlockedRequest(argv, self._database, round(1000 * float(argv[-1])), done, lambda: None, run)
+            request.recipient = self.recipient
             self.node.call(self.node.server.blocked_clients.block, self._id, request)
 
     def _log(self, group: Group, reply: _Reply) -> None:

@@ -20,7 +20,7 @@ import msgspec
 from chaos.sim.cluster.node import Done, Node
 from chaos.sim.cluster.sim_cluster import Timeline
 from chaos.sim.profiles import Profile
-from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.consensus.transport.tunnels import CONNECTION_REFUSED, TunnelTarget
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.shards.transaction_orders import Decide
 from raftkv.server.shards import SUBMIT
@@ -89,7 +89,7 @@ class Tunnels:
 
         node = self.nodes[target.node_id]
         if not node.up or (node.cluster_id, node.address) != (target.cluster_id, target.address):
-            source.later(self._latency_s(), end, None, RaftKVError(f"{target.address} refused the connection"))
+            source.later(self._latency_s(), end, None, RaftKVError(f"{target.address}: {CONNECTION_REFUSED}"))
             return
 
         order = _order_in(data)

@@ -34,12 +34,13 @@ from raftkv.errors import RaftKVError
 from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.util.setting_types import is_ip_address
 
-__all__ = ["TUNNEL_MAGIC", "TunnelError", "TunnelTarget", "Tunnels"]
+__all__ = ["CONNECTION_REFUSED", "TUNNEL_MAGIC", "TunnelError", "TunnelTarget", "Tunnels", "is_connection_refused"]
 
 TUNNEL_MAGIC: Final = b"RAFTKVT\n"
 ASKED_MAX: Final = 3
 """How many nodes are asked at a time where another one is."""
 ASK_INTERVAL_S: Final = 1.0
+CONNECTION_REFUSED: Final = "connection refused"
 _WRONG_MAGIC: Final = "wrong magic"
 """Part of the refusal from a release without tunnels."""
 
@@ -48,6 +49,11 @@ class TunnelError(RaftKVError):
     """A tunnel could not be opened, so nothing was sent through it."""
 
     code = "UNREACHABLE"
+
+
+def is_connection_refused(error: RaftKVError) -> bool:
+    """Return whether a call to one node has failed because no process listens at its address."""
+    return error.definite and f": {CONNECTION_REFUSED}" in error.message
 
 
 def _refuse(_request: dict[str, Any], _writer: asyncio.StreamWriter) -> asyncio.Protocol:
@@ -180,5 +186,5 @@ def _reason(error: Exception) -> str:
     if is_tls_failure(error):
         return explain(error)
     if isinstance(error, ConnectionRefusedError):
-        return "connection refused"
+        return CONNECTION_REFUSED
     return "the connection was closed" if isinstance(error, asyncio.IncompleteReadError) else str(error)

@@ -6,6 +6,9 @@ missed a reply: the leader changed, the link to the leader broke, or the cluster
 the same slot and sequence number is idempotent, so it is safe at any time.
 
 A pop batch (:mod:`raftkv.server.blocking.pop_batch`) takes the same steps, in a slot that belongs to no client.
+
+If the client is a proxy, a reply with elements counts as delivered only once the proxy has given a *receipt* for it.
+Until then its record stays in the state machine, so that the elements can still be put back.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -41,6 +45,16 @@ Done: TypeAlias = Callable[[EncodedReply | None, RaftKVError | None], bool]
 """Receives the reply, or else an error. Returns False if the client is gone."""
 
 
+class Recipient(Enum):
+    """Who gets the reply to a blocking command."""
+
+    CLIENT = auto()
+    PROXY = auto()
+    """Another node's proxy. It outlives this node, so the delivery is announced when the reply is sent."""
+    OWN_PROXY = auto()
+    """This node's proxy. The delivery is announced when it gives its receipt."""
+
+
 @dataclass(slots=True, eq=False)
 class BlockedRequest:
     """One blocking command."""
@@ -57,6 +71,7 @@ class BlockedRequest:
     """The session request that wraps the command, if any."""
     on_late: Callable[[], None] | None = None
     """Called if there is no reply after LATE_S."""
+    recipient: Recipient = Recipient.CLIENT
     deadline: float = math.inf
     logged_at: float = math.inf
     """The index of the first log entry that is known to hold the command."""
@@ -67,6 +82,15 @@ class BlockedRequest:
         """Return ``done``, and let go of the command, which may be large, because timers keep this object."""
         done, self.done, self.argv = self.done, lambda _reply, _error: False, []
         return done
+
+
+@dataclass(slots=True)
+class _AwaitedReceipt:
+    recipient: Recipient
+    index: int
+    """The log entry that produced the reply."""
+    position: int
+    must_release: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -89,6 +113,7 @@ class ClientSlot:
     must_resubmit: bool = False
     is_released: bool = False
     idle_since: float = 0.0
+    receipt: _AwaitedReceipt | None = None
 
 
 class BlockedClients:
@@ -113,7 +138,9 @@ class BlockedClients:
         self._call_later = call_later
         self._monotonic = monotonic
         self.request_s = request_s
-        self._number = 0
+        self.announce: Callable[[list[tuple[int, int, int]]], None] = lambda _deliveries: None
+        """Tells the other members of deliveries, given as (slot, sequence number, log index)."""
+        self._number = self._replies_to_proxies = 0
         self._clients: dict[int, ClientSlot] = {}
         self._slots: dict[int, ClientSlot] = {}
         self._batch_slots: list[ClientSlot] = []
@@ -163,13 +190,35 @@ class BlockedClients:
     def release(self, client: int) -> None:
         """Remove a client's record (its :class:`ClientSlot`) from the state machine.
 
-        An element that was popped for the client but not delivered is put back into its key.
+        An element that was popped for the client but not delivered is put back into its key. If a receipt is missing,
+        this waits for :meth:`settle`.
         """
-        slot = self._clients.pop(client, None)
-        if slot is not None:
+        slot = self._clients.get(client)
+        if slot is not None and slot.receipt is not None:
+            slot.receipt.must_release = True
+        elif slot is not None:
+            del self._clients[client]
             self._release_slot(slot)
 
-    def confirm(self, number: int) -> None:
+    def missing_receipt(self, client: int) -> int | None:
+        """If a proxy owes a receipt, return the position of its reply among all that this node has sent to proxies."""
+        slot = self._clients.get(client)
+        return None if slot is None or slot.receipt is None else slot.receipt.position
+
+    def settle(self, client: int, is_delivered: bool) -> None:
+        """Stop waiting for a proxy's receipt. Unless the reply ``is_delivered``, its elements are put back."""
+        slot = self._clients.get(client)
+        if slot is None or (receipt := slot.receipt) is None:
+            return
+        slot.receipt = None
+        if not is_delivered:
+            slot.received -= 1
+        elif receipt.recipient is Recipient.OWN_PROXY:
+            self.announce([(slot.number, slot.sequence, receipt.index)])
+        if receipt.must_release or not is_delivered:
+            self.release(client)
+
+    def confirm(self, number: int, *, awaits_receipt: bool = True) -> None:
         """Log now, instead of at the next sweep, whether the client of the slot ``number`` received its last reply.
 
         Nothing is needed while the client has a command in flight: it awaits that reply, or has confirmed it.
@@ -179,6 +228,8 @@ class BlockedClients:
             if number not in self._releasing:  # a copy of a request was logged after its client had left
                 self._submit_release(number, 0)
         elif slot.request is None:
+            if not awaits_receipt:
+                self.settle(slot.client, is_delivered=True)
             self.release(slot.client)
 
     def unblock(self, client: int, done: Applied, *, error: bool = False) -> None:
@@ -315,6 +366,14 @@ class BlockedClients:
         slot = self._slots.get(number)
         return slot is not None and slot.sequence == sequence and slot.request is not None
 
+    def must_announce(self, number: int, sequence: int, reply: EncodedReply) -> bool:
+        """Return whether the other members must be told of a reply before it is passed to :meth:`deliver`."""
+        if not self.awaits(number, sequence):
+            return False
+        request = self._slots[number].request
+        is_own_proxy = isinstance(request, BlockedRequest) and request.recipient is Recipient.OWN_PROXY
+        return not (is_own_proxy and _has_elements(reply))
+
     def may_deliver(self, number: int, sequence: int, reply: EncodedReply) -> bool:
         """Return whether ``reply`` may be announced and passed to :meth:`deliver`. If it is a batch's reply with rows
         that must be put back first, ask for that instead.
@@ -341,11 +400,11 @@ class BlockedClients:
             else:
                 if isinstance(slot.request, BlockedRequest):
                     slot.request.has_waited = index > slot.request.logged_at
-                self._finish(slot, reply, None)
+                self._finish(slot, reply, None, index)
         elif reply is not None and number not in self._releasing and (slot is None or sequence > slot.received):
             self._submit_release(number, 0 if slot is None else slot.received)  # no local client wants this reply
 
-    def _finish(self, slot: ClientSlot, reply: EncodedReply | None, error: RaftKVError | None) -> None:
+    def _finish(self, slot: ClientSlot, reply: EncodedReply | None, error: RaftKVError | None, index: int = 0) -> None:
         request, received = slot.request, slot.received
         assert request is not None
         slot.request, slot.received, slot.idle_since = None, slot.sequence, self._monotonic()
@@ -358,6 +417,9 @@ class BlockedClients:
         elif not request.end()(reply, error):
             slot.received = received
             self.release(slot.client)
+        elif request.recipient is not Recipient.CLIENT and reply is not None and _has_elements(reply):
+            self._replies_to_proxies += 1
+            slot.receipt = _AwaitedReceipt(request.recipient, index, self._replies_to_proxies)
 
     def step(self, term: int) -> None:
         """Resubmit the blocked commands if the Raft term has changed, because the old leader's replies are lost.
@@ -373,3 +435,7 @@ class BlockedClients:
             for slot in list(self._clients.values()):
                 if slot.request is None and slot.idle_since < now - SLOT_IDLE_S:
                     self.release(slot.client)  # the state machine need not keep its last reply
+
+
+def _has_elements(reply: EncodedReply) -> bool:
+    return not reply[1].startswith((b"_", b"-"))

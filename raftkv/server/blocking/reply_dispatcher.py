@@ -150,6 +150,7 @@ class ReplyDispatcher:
         """Replies that have not been sent successfully, by origin."""
         self._cleaning_up: set[bytes] = set()
         """Origins with a cleanup entry in flight. They are sent no replies, because the elements may be put back."""
+        clients.announce = self._announce
         machine.shards.listeners.append(self._on_shards_changed)
 
     # ------------------------------------------------------------ during apply
@@ -226,8 +227,8 @@ class ReplyDispatcher:
     def _confirm_large(self) -> None:
         self._awaits_room = False
         for blocked in [*self._machine.blocked.by_origin.get(self._clients.origin, {}).values()]:
-            if blocked.counted_bytes:
-                self._clients.confirm(blocked.client)
+            if blocked.counted_bytes:  # a proxy that hangs must not delay this node's other clients
+                self._clients.confirm(blocked.client, awaits_receipt=False)
 
     def _send_replies(self, waits: Iterable[BlockedCommand]) -> None:
         by_origin: dict[bytes, list[BlockedReply]] = {}
@@ -258,13 +259,16 @@ class ReplyDispatcher:
         delivered = [
             (reply.client, reply.sequence, reply.index)
             for reply in replies
-            if reply.reply is not None and self._clients.awaits(reply.client, reply.sequence)
+            if reply.reply is not None and self._clients.must_announce(reply.client, reply.sequence, reply.reply)
         ]
         if delivered:
-            self._last_delivered = max(self._last_delivered, *(index for _, _, index in delivered))
-            self._leadership.send_all(_encode_message(Message(self._clients.origin, delivered=delivered)))
+            self._announce(delivered)
         for reply in replies:
             self._clients.deliver(reply.client, reply.sequence, reply.reply, reply.index)
+
+    def _announce(self, delivered: list[tuple[int, int, int]]) -> None:
+        self._last_delivered = max(self._last_delivered, *(index for _, _, index in delivered))
+        self._leadership.send_all(_encode_message(Message(self._clients.origin, delivered=delivered)))
 
     def on_message(self, data: bytes) -> None:
         """Handle a peer's :class:`Message`: record the replies that it announces as delivered, and deliver any replies

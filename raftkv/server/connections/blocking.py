@@ -9,7 +9,7 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import SessionRequest
 from raftkv.platform.sockets import HangUp, hang_up_of
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.blocking import BlockedRequest, EncodedReply
+from raftkv.server.blocking import BlockedRequest, EncodedReply, Recipient
 from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand, error_of
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.redirector import Verdicts
@@ -47,7 +47,7 @@ def run_blocking(
     client.blocked_command = argv
     had_hung_up, started = has_hung_up(connection), node.clock.monotonic()
     client.socket_state.last_command = resolved.command.full_name
-    is_awaiting = False
+    is_awaiting, recipient = False, connection.pop_recipient
     # A session stores the refusal of a pop, so the turn must last until the proxy has sent the pop anew.
     turns = None if run is None or connection.redirects else node.shards.control.turns
     if turns is not None:
@@ -63,7 +63,8 @@ def run_blocking(
             if close_if_disconnected(connection, was_awaiting=client.blocked or is_awaiting):
                 return False
             client.blocked, client.blocked_command = False, None
-            connection.pops_at_once = not request.has_waited and node.machine.cluster_version in POP_BATCHES
+            may_batch = recipient is Recipient.CLIENT and not request.has_waited  # a batch has no receipts
+            connection.pops_at_once = may_batch and node.machine.cluster_version in POP_BATCHES
             value = error if reply is None else _reply(reply[client.proto - 2])
             if (slot := node.redirector.refused_slot(value)) is not None:
                 take_turn = None if turns is None else partial(turns.take, resender=client.address)
@@ -105,7 +106,7 @@ def run_blocking(
             connection.close()
 
     client.on_close(node.blocked_clients, lambda closed: node.blocked_clients.release(closed.id))
-    request = BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run, on_late)
+    request = BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run, on_late, recipient)
     node.blocked_clients.block(client.id, request)
 
 

@@ -28,6 +28,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import OBJECT_BYTES, RequestParser
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
+from raftkv.server.blocking import Recipient
 from raftkv.server.client_state import SMALL_BYTES, SOCKET_BYTES, Client, PendingRequest, ResolvedCommand
 from raftkv.server.connections.admission import attach_rights
 from raftkv.server.connections.cached_reads import CachedReads
@@ -101,6 +102,7 @@ class Connection(asyncio.Protocol):
         "node",
         "output",
         "parser",
+        "pop_recipient",
         "pops_at_once",
         "reader",
         "reading",
@@ -166,6 +168,7 @@ class Connection(asyncio.Protocol):
         """Whether the proxy serves this client's CLIENT TRACKING, in place of the node's own table."""
         self.cached_reads: CachedReads | None = None
         """The commands of a tracking client's EXEC or blocking command in flight."""
+        self.pop_recipient = Recipient.CLIENT
         self.pops_at_once = False
         """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
         self.tried_since: float | None = None

@@ -3,8 +3,9 @@
 from raftkv.server.proxy import context
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
-from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.pipelines import Scatter
+from raftkv.server.proxy.pool import Pool
+from raftkv.server.proxy.receipts import ProxyId
 from raftkv.server.proxy.router import Router, first_slot, keys_in
 from raftkv.server.proxy.service import Proxy, ProxyHost
 from raftkv.server.proxy.transactions import Transactions
@@ -12,9 +13,10 @@ from raftkv.server.proxy.transactions import Transactions
 __all__ = [
     "BlockedAcrossSlots",
     "BlockedCommand",
-    "Heartbeats",
+    "Pool",
     "Proxy",
     "ProxyHost",
+    "ProxyId",
     "Router",
     "Scatter",
     "Transactions",

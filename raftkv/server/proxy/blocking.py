@@ -5,12 +5,14 @@ proxy unblocks the command, waits for its reply, and puts back whatever that hol
 
 A pop is a session request. If it is resent after a failover, it gets the element that an earlier attempt has popped.
 Putting an element back is a session request too, which is repeated until it has run.
+
+The shard answers for an element until the proxy gives its receipt (:mod:`raftkv.server.proxy.receipts`). So nothing may
+suspend between that receipt and the reply to the client.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
@@ -25,6 +27,7 @@ from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
 from raftkv.server.proxy.exchange import Exchange, Outcome
 from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in
 from raftkv.store.slots import key_slot
+from raftkv.versions import POP_RECEIPTS
 
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
@@ -99,6 +102,7 @@ class BlockedCommand:
             shard, self._sender, encode_command(argv), 1, writes=writes
         )
         exchange.is_patient, exchange.is_final = True, self._is_final
+        exchange.gives_receipt = writes and self._router.node.shards.control.view.cluster_version(shard) in POP_RECEIPTS
         exchange.on_sent = partial(self._start_timer, is_resent=is_resent)
         await exchange.attempt()
         if exchange.outcome is None:
@@ -107,6 +111,7 @@ class BlockedCommand:
                 return encode(NIL_ARRAY, self._sender.context.proto)
         self._stop_timer()
         reply, error = await exchange.run()
+        exchange.give_receipt()
         if error is not None:
             raise error
         # The session also keeps the nil of an attempt that the shard withdrew.
@@ -123,7 +128,7 @@ class BlockedCommand:
         await asyncio.wait([rest], timeout=limit_s)
         if not rest.done():
             self.abandon()
-            self._router.spawn(self._undo_late(rest))
+            self._router.spawn(self._undo_late(exchange, rest))
         return rest.done()
 
     def _is_final(self, reply: bytes) -> bool:
@@ -137,8 +142,9 @@ class BlockedCommand:
             return False
         return reply != WITHDRAWN
 
-    async def _undo_late(self, rest: Awaitable[Outcome]) -> None:
+    async def _undo_late(self, exchange: Exchange, rest: asyncio.Task[Outcome]) -> None:
         reply, error = await rest
+        exchange.give_receipt()
         await self.undo(reply if error is None else encode(error, 2))
 
     @property

@@ -8,6 +8,9 @@ exchange begins with a frame if its context differs from the previous one's:
 So a client's state is replayed without a round trip, and without commands that its user may not run. While a command
 is blocked, a line feed asks to unblock it. RESP ignores a blank line, so one that arrives too late is harmless.
 
+If the context has ``receipts``, the proxy answers a reply that holds elements with the byte "\2", just before it passes
+them on (:mod:`raftkv.server.proxy.receipts`).
+
 The commands of a session request follow a head. If the request gets no replies from the log, the answer is a failure
 instead, which the error text of a script cannot imitate:
 
@@ -36,7 +39,10 @@ REQUEST_KEY: Final = "upstream"
 """The member of a tunnel's request that asks for an upstream connection."""
 OWN_KEY: Final = "own"
 """The member that says whether the connection carries only unrestricted exchanges, and so needs no user."""
+PROXY_KEY: Final = "proxy"
+"""The member with the proxy's shard and node id."""
 UNBLOCK: Final = b"\n"
+RECEIPT: Final = b"\2"
 WITHDRAWN: Final = b"-TRYAGAIN the proxy sent no heartbeats\r\n"
 """The reply to a blocked pop that took nothing and must be sent again (:mod:`raftkv.server.proxy.heartbeats`)."""
 NILS: Final = frozenset({b"_\r\n", b"*-1\r\n", b"$-1\r\n"})
@@ -88,6 +94,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     upkeep: Upkeep | None = None
     tracked: bool = False
     """Whether the client has CLIENT TRACKING on, so that its scripts are to report the keys that they read."""
+    receipts: bool = False
+    """Whether the command is a blocking pop for whose elements the proxy gives a receipt."""
 
     def reply_bytes_max(self, limit: int, clients_limit: float) -> int:
         """Return the limit for the replies of an exchange, given those for one client and for all."""

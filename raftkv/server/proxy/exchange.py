@@ -27,7 +27,7 @@ from raftkv.fast import split_replies
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.sessions import SessionError
 from raftkv.routing.delivery import Delivery, Failure, Next
-from raftkv.server.proxy.context import FAILED, Sender, decode_failure, session_head
+from raftkv.server.proxy.context import FAILED, NILS, Sender, decode_failure, session_head
 from raftkv.server.proxy.pool import Pool
 from raftkv.server.proxy.sessions import Session, Sessions
 from raftkv.server.proxy.upstream import Destination, Upstream
@@ -58,7 +58,9 @@ class Exchange(Delivery):
         "_session",
         "_sessions",
         "_shard",
+        "_unreceipted",
         "_writes",
+        "gives_receipt",
         "is_final",
         "is_patient",
         "on_sent",
@@ -89,6 +91,9 @@ class Exchange(Delivery):
         self.in_doubt = False
         self.is_patient = False
         """Whether the commands may wait indefinitely, as a blocking command does."""
+        self.gives_receipt = False
+        """Whether the command is a blocking pop, whose caller calls :meth:`give_receipt` once it has the outcome."""
+        self._unreceipted: Upstream | None = None
         self.is_final: Callable[[bytes], bool] | None = None
         """Returns whether the replies to a request in doubt also hold for its other attempts. If not, it is resent."""
         self.on_sent: Callable[[], None] | None = None
@@ -146,7 +151,8 @@ class Exchange(Delivery):
         head = self._head if session is None else session_head(session.identity, session.sequence, len(self._data))
         self.upstream, upstream.is_patient = upstream, self.is_patient
         upstream.is_repeatable = self._failures < READ_ATTEMPTS - 1 if not self._writes else session is not None
-        upstream.send(self.sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
+        sender = self.sender.but(receipts=True) if self.gives_receipt else self.sender
+        upstream.send(sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
         if self.on_sent is not None:
             self.on_sent()
 
@@ -155,7 +161,10 @@ class Exchange(Delivery):
         if self.outcome is not None:
             return
         if not cause and not replies.startswith(FAILED):
-            self._pool.release(upstream)
+            if self.gives_receipt and not replies.startswith(b"-") and replies not in NILS:
+                self._unreceipted = upstream
+            else:
+                self._pool.release(upstream)
             if self.in_doubt and self._session is not None and self._is_refused_for_now(replies):
                 if self.is_patient:
                     self._retry_or_end(BusyError("its keys stayed locked"))
@@ -166,6 +175,13 @@ class Exchange(Delivery):
         else:
             self._failed(upstream, replies, cause)
         ended()
+
+    def give_receipt(self) -> None:
+        """Take over the elements in the reply, if it has any. Until then, the shard puts them back if this process exits."""
+        upstream, self._unreceipted = self._unreceipted, None
+        if upstream is not None:
+            upstream.give_receipt()
+            self._pool.release(upstream)
 
     def _is_refused_for_now(self, replies: bytes) -> bool:
         """Return whether a command got a refusal that its session may not have stored, so that an earlier attempt

@@ -16,9 +16,10 @@ from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.routing.members import Suspects
 from raftkv.routing.retries import Attempts
 from raftkv.server.connections import ConnectionHost
-from raftkv.server.proxy.context import OWN_KEY, REQUEST_KEY
+from raftkv.server.proxy.context import OWN_KEY, PROXY_KEY, REQUEST_KEY
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.pipe import connect_in_process
+from raftkv.server.proxy.receipts import MissingReceipts
 from raftkv.server.proxy.upstream import Destination, LargeReplies, Upstream
 
 IDLE_S: Final = 30.0
@@ -45,6 +46,7 @@ class Pool:
     def __init__(self, node: ConnectionHost, serve: Serve) -> None:
         self.node, self._serve = node, serve
         self.heartbeats = Heartbeats(node)
+        self.missing_receipts = MissingReceipts(node)
         self._open: dict[Upstream, None] = {}  # ordered, so that a simulation can be replayed
         self._opening = 0
         self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
@@ -121,9 +123,11 @@ class Pool:
             self._forget,
         )
         if target is None:
-            connect_in_process(upstream, self._serve(request))
+            upstream.far_end = self._serve(request)
+            connect_in_process(upstream, upstream.far_end)
         else:
             request |= {"shard": node.shards.identity(destination.shard), "run_id": node.run_id}
+            request[PROXY_KEY] = node.shards.number, node.settings.node_id
             upstream.target, upstream.writer = target, await self._dial(target, request, patience_s)
             upstream.writer.transport.set_protocol(upstream)
             upstream.connection_made(upstream.writer.transport)
@@ -168,6 +172,7 @@ class Pool:
     def sweep(self) -> None:
         """Close the connections that are no longer needed, and those whose member does not answer."""
         self._leave_failed_members()
+        self.missing_receipts.step()
         if not self._open:
             return
         node = self.node

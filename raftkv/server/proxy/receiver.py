@@ -38,6 +38,8 @@ from raftkv.server.proxy.context import (
     FRAME_MARK,
     NILS,
     OWN_KEY,
+    PROXY_KEY,
+    RECEIPT,
     SESSION_MARK,
     UNBLOCK,
     WITHDRAWN,
@@ -49,7 +51,8 @@ from raftkv.server.proxy.context import (
     login_of,
     may_be_in_session,
 )
-from raftkv.server.proxy.heartbeats import Heartbeats
+from raftkv.server.proxy.pool import Pool
+from raftkv.server.proxy.receipts import ProxyId
 from raftkv.server.proxy.session_pipeline import SessionPipeline
 from raftkv.server.shards import ShardIdentity
 
@@ -58,14 +61,15 @@ _NEVER_STORED: Final = frozenset({BusyError.code, NodeStoppedError.code, NoLeade
 
 
 def accept_upstream(
-    node: ConnectionHost, heartbeats: Heartbeats, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
+    node: ConnectionHost, pool: Pool, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
 ) -> Connection:
     """Return the connection for a proxy. Raises RaftKVError to refuse it, which the proxy could later take for a reply."""
     # The proxies of releases before cluster version 10 name neither the shard nor their run id.
     node.shards.check_identity(ShardIdentity(*request["shard"]) if "shard" in request else None)
     if node.clients.count >= node.clients_max:
         raise BusyError("it has reached maxclients")
-    dispatcher = partial(UpstreamReceiver, heartbeats, request.get("run_id", ""))
+    shard, node_id = request.get(PROXY_KEY, (0, ""))
+    dispatcher = partial(UpstreamReceiver, pool, ProxyId(shard, node_id, request.get("run_id", "")))
     relay = Relay("?:0", "", stream) if request.get(OWN_KEY) else relay_of(node, request, stream)
     return Connection(node, dispatcher, relay=relay)
 
@@ -73,15 +77,15 @@ def accept_upstream(
 class UpstreamReceiver(Dispatcher):
     """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
 
-    __slots__ = ("_announced", "_frame", "_heartbeats", "_in_session", "_is_withdrawn", "_request", "_run_id")
+    __slots__ = ("_announced", "_frame", "_in_session", "_is_withdrawn", "_pool", "_proxy", "_request")
 
-    def __init__(self, heartbeats: Heartbeats, run_id: str, connection: Connection) -> None:
+    def __init__(self, pool: Pool, proxy: ProxyId, connection: Connection) -> None:
         super().__init__(connection)
         # Only the proxy closes an idle connection. The idle timeout could cross a write, and leave its outcome unknown.
         self.client.has_pending_replies = lambda: True
-        self._heartbeats = heartbeats
-        self._run_id = run_id
-        """Identifies the proxy's process, if that sends heartbeats."""
+        self._pool = pool
+        self._proxy = proxy
+        """It has a run id only if it is another process, and sends heartbeats."""
         self._is_withdrawn = False
         self._frame = bytearray()
         """The start of an incomplete frame or session request."""
@@ -105,6 +109,9 @@ class UpstreamReceiver(Dispatcher):
         if data.startswith(UNBLOCK):
             data = data.lstrip(UNBLOCK)
             self._unblock()
+        if data.startswith(RECEIPT):
+            data = data[1:]
+            self.node.blocked_clients.settle(self.client.id, is_delivered=True)
         if data and data[0] == FRAME_MARK and (frame := decode_frame(data)) is not None:
             self._enter_context(frame[0])
             data = frame[1]
@@ -124,7 +131,7 @@ class UpstreamReceiver(Dispatcher):
         self._unblock()
 
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
-        self._heartbeats.unwatch(self._run_id, self._withdraw)
+        self._pool.heartbeats.unwatch(self._proxy.run_id, self._withdraw)
         if self._is_withdrawn and encode(value, 2) in NILS:
             value = Raw(WITHDRAWN)
         self._is_withdrawn = False
@@ -136,7 +143,8 @@ class UpstreamReceiver(Dispatcher):
         super().finish(resolved, started, value)
 
     def on_closed(self) -> None:
-        self._heartbeats.unwatch(self._run_id, self._withdraw)
+        self._pool.heartbeats.unwatch(self._proxy.run_id, self._withdraw)
+        self._pool.missing_receipts.on_closed(self._proxy, self.node.blocked_clients, self.client.id)
 
     def _enter_context(self, context: Context) -> None:
         client, relay = self.client, self.connection.relay
@@ -156,6 +164,8 @@ class UpstreamReceiver(Dispatcher):
             if not client.authenticated or client.user != client.certificate_user:
                 self.connection.close()
         self._announced = context
+        self.connection.pop_recipient = self._proxy.recipient(context)
+        self.connection.pops_at_once &= not context.receipts
         self.connection.select_paths()
 
     def select_paths(self) -> None:
@@ -282,8 +292,8 @@ class UpstreamReceiver(Dispatcher):
         return 1
 
     def _watch_proxy(self, resolved: ResolvedCommand) -> None:
-        if self._run_id and self.client.blocked_command is not None and resolved.command.write:
-            self._heartbeats.watch(self._run_id, self._withdraw)
+        if self._proxy.run_id and self.client.blocked_command is not None and resolved.command.write:
+            self._pool.heartbeats.watch(self._proxy.run_id, self._withdraw)
 
     def _with_slots(self, replies: list[Reply]) -> Reply:
         """Add the ranges of slots that this shard owns. No entry is applied between the read and this call."""

@@ -129,7 +129,7 @@ class Proxy(Component):
     def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""
         if request.get(REQUEST_KEY):
-            return accept_upstream(self._node, self.router.pool.heartbeats, request, stream)
+            return accept_upstream(self._node, self.router.pool, request, stream)
         return self.connect(relay_of(self._node, request, stream))
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
 from raftkv.server.client_state import SMALL_BYTES, ClientMemory
-from raftkv.server.proxy.context import FAILED, Context, encode_frame
+from raftkv.server.proxy.context import FAILED, RECEIPT, Context, encode_frame
 from raftkv.server.telemetry import containment
 
 TOO_LARGE: Final = "the replies are above client_output_buffer_limit"
@@ -77,6 +77,8 @@ class Upstream(asyncio.Protocol):
         """The far end of a tunnel."""
         self.writer: asyncio.StreamWriter | None = None
         """The writer of a tunnel, which would close the connection if it were freed."""
+        self.far_end: asyncio.Protocol | None = None
+        """The other end of a connection within the process."""
         self.since = 0.0
         """When the pool last handed the connection out or took it back."""
         self.is_patient = False
@@ -115,6 +117,13 @@ class Upstream(asyncio.Protocol):
             # The other end leaves these states by itself: at EXEC, and when the user's rules change.
             self.context = None if context.multi or context.unrestricted else context
         self.transport.write(data)
+
+    def give_receipt(self) -> None:
+        """Send a receipt, which must have left the process before the element does."""
+        if self.far_end is not None:
+            self.far_end.data_received(RECEIPT)
+        elif not self.transport.is_closing():
+            self.transport.write(RECEIPT)
 
     def abort(self, cause: str = "the proxy closed the connection") -> None:
         """Close the connection. An exchange in progress ends with this cause."""
@@ -185,6 +194,7 @@ class Upstream(asyncio.Protocol):
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._on_closed(self)
+        self.far_end = None
         self._large.leave(self)
         self._memory.release(self)
         answered, self._answered = self._answered, None

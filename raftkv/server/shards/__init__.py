@@ -20,6 +20,7 @@ from raftkv.server.shards.control import ELECTION_S, ShardControl
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import DESCRIBE, Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
 from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
+from raftkv.server.shards.rpc import is_unsupported
 from raftkv.server.shards.service import Shards, ShardService
 from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
@@ -66,5 +67,6 @@ __all__ = [
     "TransactionCoordinator",
     "Watch",
     "gather",
+    "is_unsupported",
     "reads",
 ]

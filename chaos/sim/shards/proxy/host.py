@@ -16,7 +16,7 @@ from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ConnectionHost
-from raftkv.server.proxy import Router
+from raftkv.server.proxy import ProxyId, Router, context
 
 
 class ProxyProcess:
@@ -56,7 +56,8 @@ class ProxyProcess:
 
     def _serve(self, request: dict[str, Any]) -> Receiver:
         self.shards.check_identity(request.get("shard"))
-        return Receiver(self.node, self.router.pool.heartbeats, request.get("run_id", ""), self._on_pop)
+        shard, node_id = request.get(context.PROXY_KEY, (0, ""))
+        return Receiver(self.node, self.router.pool, ProxyId(shard, node_id, request.get("run_id", "")), self._on_pop)
 
     async def open(self, target: TunnelTarget, request: dict[str, Any]) -> tuple[StreamEnd, StreamEnd]:
         """Open a tunnel. Raises RaftKVError."""

@@ -21,7 +21,7 @@ from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw
 from raftkv.server.client_state import error_of, is_stored, slot_of_reply
 from raftkv.server.connections import MovedError
-from raftkv.server.proxy import Heartbeats, context
+from raftkv.server.proxy import Pool, ProxyId, context
 
 
 class Receiver(Connection, asyncio.Protocol):
@@ -31,9 +31,10 @@ class Receiver(Connection, asyncio.Protocol):
     _transport: asyncio.Transport
     _announced: context.Context
 
-    def __init__(self, node: ShardNode, heartbeats: Heartbeats, run_id: str, on_pop: Callable[[bytes], None]) -> None:
+    def __init__(self, node: ShardNode, pool: Pool, proxy: ProxyId, on_pop: Callable[[bytes], None]) -> None:
         super().__init__(node, lag=0)
-        self._heartbeats, self._run_id, self._on_pop = heartbeats, run_id, on_pop
+        self._pool, self._proxy, self._on_pop = pool, proxy, on_pop
+        self._heartbeats, self._run_id = pool.heartbeats, proxy.run_id
         self._is_popping = self._is_withdrawn = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -42,14 +43,21 @@ class Receiver(Connection, asyncio.Protocol):
     def connection_lost(self, _exc: Exception | None) -> None:
         self.node.later(0.0, self._heartbeats.unwatch, self._run_id, self._withdraw)
         self.node.later(0.0, self.close)
+        self.node.later(
+            0.0, self._pool.missing_receipts.on_closed, self._proxy, self.node.server.blocked_clients, self._id
+        )
 
     def data_received(self, data: bytes) -> None:
-        self.node.later(0.0, self._unblock if data == context.UNBLOCK else partial(self._start, data))
+        if data == context.RECEIPT:
+            self.node.server.blocked_clients.settle(self._id, is_delivered=True)
+        else:
+            self.node.later(0.0, self._unblock if data == context.UNBLOCK else partial(self._start, data))
 
     def _start(self, data: bytes) -> None:
         run = None
         if data[0] == context.FRAME_MARK and (frame := context.decode_frame(data)):
             self._announced, data = frame
+            self.recipient = self._proxy.recipient(self._announced)
         if data[0] == context.SESSION_MARK and (head := context.decode_session_head(data)):
             run, data = head
         commands = parse_commands(data)

@@ -1,0 +1,81 @@
+"""An element returns to its key if the proxy exits before it has passed the element on, and only then."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+
+from chaos.cluster import wait_until
+from chaos.patches import Patch
+from chaos.shards import ShardedCluster
+from raftkv.admin.resp import encode
+from tests.injected.proxy import hold_replies_with, lose_receipts
+from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors
+from tests.integration.proxy.test_proxy_silence import wait_blocked
+from tests.ports import free_ports
+
+HELD = b"job-in-flight"
+
+
+@contextmanager
+def started(directory, patch, nodes=1):
+    """Yield two shards. All nodes of shard 0 have the patch."""
+    settings = SHORT_SEGMENTS | {"fsync": "no"}
+    with closing(ShardedCluster(directory, nodes, ports=free_ports, proxy=True, **settings)) as sharded:
+        sharded.prepare().patches.update(dict.fromkeys(range(nodes), patch))
+        sharded.start(2)
+        yield sharded
+        for shard in sharded.shards:
+            assert_no_internal_errors(shard)
+
+
+def wait_for_list(connection, key, elements):
+    wait_until(lambda: connection.call("LRANGE", key, 0, -1) == elements, f"the list is {elements}", 20)
+
+
+def test_a_proxy_that_has_just_hung_and_is_killed_loses_nothing(make_sharded):
+    sharded = make_sharded(2, proxy=True, fsync="no")
+    queue, done = (sharded.key_in(1, name).encode() for name in ("queue", "done"))
+    jobs = [b"%d" % number for number in range(5)]
+    with ExitStack() as stack:
+        owner, *workers = stack.enter_context(sharded.connect(1)), *(sharded.connect_proxy() for _ in range(6))
+        served, *workers = map(stack.enter_context, workers)
+        owner.request("RPUSH", done, "delivered")
+        assert served.request("BLPOP", done, 0) == [done, b"delivered"]
+        for worker in workers:
+            worker.send(encode(("BLPOP", queue, 0)))
+        wait_blocked(owner, len(workers))
+        sharded[0].pause(0)
+        owner.request("RPUSH", queue, *jobs)
+        sharded[0].kill(0)
+        wait_until(lambda: owner.request("LLEN", queue) == len(jobs), "the elements are back", 20)
+        assert (sorted(owner.request("LRANGE", queue, 0, -1)), owner.request("LLEN", done)) == (jobs, 0)
+
+
+@pytest.mark.parametrize("shard", [0, 1], ids=["local", "remote"])
+def test_only_the_element_that_is_on_its_way_returns(tmp_path, shard):
+    gate = tmp_path / "gate"
+    gate.touch()
+    with started(tmp_path, Patch.of(hold_replies_with, HELD.decode(), str(gate)), nodes=3) as sharded:
+        queue, done = (sharded.key_in(shard, name).encode() for name in ("queue", "done"))
+        with sharded.connect_proxy(1) as observer, ExitStack() as stack:
+            doomed = (sharded[0].leader() + 1) % 3
+            first, second = (stack.enter_context(sharded.connect_proxy(0, doomed)) for _ in range(2))
+            observer.request("RPUSH", done, "delivered")
+            observer.request("RPUSH", queue, HELD)
+            first.send(encode(("BLPOP", queue, 0)))
+            wait_until(gate.read_text, "the reply is on its way")
+            assert second.request("BLPOP", done, 0) == [done, b"delivered"]
+            sharded[0].kill(doomed)
+            wait_for_list(observer, queue, [HELD])
+            assert observer.request("LLEN", done) == 0
+
+
+def test_a_living_proxy_whose_receipt_is_lost_keeps_the_element(tmp_path):
+    with started(tmp_path, Patch.of(lose_receipts)) as sharded, sharded.connect_proxy() as proxy:
+        queue = sharded.key_in(1, "queue").encode()
+        proxy.request("RPUSH", queue, "first", "second")
+        assert proxy.request("BLPOP", queue, 0) == [queue, b"first"]
+        sharded.move_key(queue.decode(), 0)  # waits until the shard has settled the pop
+        assert proxy.request("LRANGE", queue, 0, -1) == [b"second"]
