@@ -127,7 +127,8 @@ class Prober:
                 self._replica.call_later(0, partial(self._send, shard))
             self._unsent.setdefault(shard, {}).setdefault(question, []).append(done)
 
-        return await Operation(enqueue)
+        answer: Answer = await Operation(enqueue)
+        return answer
 
     def _send(self, shard: int) -> None:
         if not (unsent := self._unsent[shard]):
