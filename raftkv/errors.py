@@ -86,7 +86,11 @@ NEEDS_OTHER_SLOTS: Final = "The script was rolled back. On the proxy port and in
 
 
 class LimitError(RefusedError):
-    """A command has met a limit of raftkv's own, or a key on another shard. A script cannot catch this and go on."""
+    """A command has met a limit of raftkv's own, or a key on another shard. A script that catches this is rolled back too."""
+
+
+class ScriptEndError(LimitError):
+    """A limit that ends the running script, even inside ``pcall``. A loop would take the error for a reply."""
 
 
 class AbortedError(CommandError):

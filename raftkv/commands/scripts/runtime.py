@@ -21,13 +21,13 @@ from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, UnlockedReads
-from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
+from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError, ScriptEndError
 from raftkv.fast import database_parts
 from raftkv.protocol.replies import OK, Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.rules import versioned
 from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
-from raftkv.scripting.engine import ScriptStoppedError
+from raftkv.scripting.engine import LIMITS, ScriptStoppedError
 from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, FastCosts, OpenedDatabase
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.database.savepoint import Savepoint
@@ -153,7 +153,8 @@ class ScriptRuntime:
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
-                self._slot.begin(argv[3 : 3 + count], via_proxy=ctx.via_proxy, may_refuse=not ctx.in_transaction)
+                keys, is_hook = argv[3 : 3 + count], self._is_hook
+                self._slot.begin(keys, via_proxy=ctx.via_proxy, may_refuse=not ctx.in_transaction, is_hook=is_hook)
                 ctx.via_proxy = False  # the hooks that it sets off behave alike on every port
             # A refusal rolls the whole transaction back, so its scripts need no savepoints of their own.
             is_covered = ctx.in_transaction and ctx.keyspace.savepoint is not None and not (is_sharded or self._is_hook)
@@ -248,6 +249,8 @@ class ScriptRuntime:
         return reply
 
     def _note_error(self, error: CommandError) -> None:
+        if isinstance(error, ScriptEndError):
+            self.engine.charge(LIMITS.steps)
         self._error_counts[error.code] += 1
         self._note_refusal(error)
 

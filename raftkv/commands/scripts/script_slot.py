@@ -25,7 +25,7 @@ from raftkv.commands.slots import (
 )
 from raftkv.commands.sorting import reads_other_slots
 from raftkv.commands.unlocked_reads import UnlockedReads
-from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError, LimitError, RefusedError
+from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError, LimitError, RefusedError, ScriptEndError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -45,7 +45,7 @@ class ScriptSlot:
 
     def __init__(self) -> None:
         self._slots: list[int] = []
-        self._via_proxy = self._may_refuse = False
+        self._via_proxy = self._may_refuse = self._is_hook = False
         self.refused: int | None = None
         """The locked slot that the script has tried to use first. All its further calls fail."""
         self.left: str | None = None
@@ -54,10 +54,10 @@ class ScriptSlot:
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only those slots are served, so that the fast path leaves all others to :meth:`check`."""
 
-    def begin(self, keys: Sequence[bytes], *, via_proxy: bool, may_refuse: bool) -> None:
+    def begin(self, keys: Sequence[bytes], *, via_proxy: bool, may_refuse: bool, is_hook: bool) -> None:
         """Start a script whose declared keys the shard has accepted."""
         self._via_proxy, self._may_refuse, self.refused, states = via_proxy, may_refuse, None, self.states
-        self.left = None
+        self.left, self._is_hook = None, is_hook
         for slot in self._slots:
             states[slot] = FOREIGN
         self._slots = [*map(key_slot, keys)]
@@ -87,14 +87,14 @@ class ScriptSlot:
         if not self._slots and len(slots) == 1:
             slot = min(slots)
             if reads is None:
-                self._check_free(keyspace, slot)
+                self._check_free(keyspace, slot, version)
             elif slot not in reads.slots:
-                reads.read(b"slot %d" % slot, partial(self._check_free, keyspace, slot))
+                reads.read(b"slot %d" % slot, partial(self._check_free, keyspace, slot, version))
                 reads.slots.add(slot)
             self._slots, self.states[slot] = [slot], OWNED
         if any(self.states[slot] != OWNED for slot in slots) or _sorts_by_other_slots(command, argv, version):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
-            raise self._leave(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
+            raise self._leave(f"Script attempted to access keys that do not hash to the same slot; {remedy}", version)
 
     @versioned
     def final_reply(self, reply: Reply, _version: int) -> Reply:
@@ -107,18 +107,20 @@ class ScriptSlot:
             return reply if isinstance(reply, RefusedError) else CommandError(f"{line[1:-2].decode(errors='replace')}.")
         return reply
 
-    def _leave(self, message: str) -> LimitError:
+    @versioned
+    def _leave(self, message: str, _version: int) -> LimitError:
         self.left = self.left or message
-        return LimitError(message)
+        return LimitError(message) if self._is_hook else ScriptEndError(message)
 
-    def _check_free(self, keyspace: Keyspace, slot: int) -> None:
+    def _check_free(self, keyspace: Keyspace, slot: int, version: int) -> None:
         if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:
             self.refused = slot if self._may_refuse else None
-            raise self._leave(_LOCKED)
+            raise self._leave(_LOCKED, version)
         if not is_served(keyspace, slot):
             raise self._leave(
                 "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
-                "the script is sent to its shard"
+                "the script is sent to its shard",
+                version,
             )
 
 

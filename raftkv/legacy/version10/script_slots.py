@@ -1,6 +1,7 @@
 """A script could catch the error for a key outside its slots, and that of SORT for such a pattern."""
 
 from raftkv.commands.scripts import script_slot
+from raftkv.errors import LimitError
 from raftkv.legacy import replaces
 from raftkv.protocol.replies import Reply
 
@@ -8,6 +9,11 @@ from raftkv.protocol.replies import Reply
 @replaces(script_slot.ScriptSlot.final_reply)
 def _own_reply(_slot: object, reply: Reply, _version: int) -> Reply:
     return reply
+
+
+@replaces(script_slot.ScriptSlot._leave)
+def _error_to_catch(_slot: object, message: str, _version: int) -> LimitError:
+    return LimitError(message)
 
 
 @replaces(script_slot._sorts_by_other_slots)

@@ -1,5 +1,5 @@
 """The control commands of transactions across slots. In the log, an order is the command ``transactions <msgpack>``.
-From cluster version 11, a further argument may limit the size of its replies.
+From cluster version 11, a further argument may limit the size of its replies, and a last one be :data:`DESPITE_OOM`.
 
 A transaction is ``Prepare`` on every shard but one, ``Decide`` on that one (the *decider*; the commit point), ``Commit``
 on the others, and ``Confirm`` on the decider. Before ``Decide`` it can end with ``Abort``, which only the coordinator or
@@ -28,6 +28,8 @@ KEEP_MS: Final = 60_000
 """A shard accepts a transaction for this long after its start, and remembers its outcome at least as long."""
 OPEN: Final = 0
 """The round of a :class:`Prepare` that may be repeated with more keys."""
+DESPITE_OOM: Final = b"DESPITEOOM"
+"""Admits a part although memory is full, as Redis admits the writes of a script that has begun to write."""
 _ANY_SIZE: Final = 2**62
 Digest: TypeAlias = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
@@ -202,11 +204,12 @@ class Outcome(Struct, frozen=True, array_like=True):
 _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 
-def transaction_group(order: TransactionOrder, allowance: int = 0) -> Group:
+def transaction_group(order: TransactionOrder, allowance: int = 0, *, despite_oom: bool = False) -> Group:
     """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given."""
-    if isinstance(order, Prepare) and order.round == OPEN:  # with an allowance, it needs cluster version 11
-        allowance = allowance or _ANY_SIZE
-    return control_group(TRANSACTIONS, encode_msgpack(order), *([b"%d" % allowance] if allowance else ()))
+    if despite_oom or (isinstance(order, Prepare) and order.round == OPEN):
+        allowance = allowance or _ANY_SIZE  # with one, it needs cluster version 11
+    options = [b"%d" % allowance, *[DESPITE_OOM] * despite_oom] if allowance else []
+    return control_group(TRANSACTIONS, encode_msgpack(order), *options)
 
 
 def limits_replies(args: list[bytes]) -> bool:

@@ -179,11 +179,13 @@ class TransactionState:
         return self._host.shards.number is not None
 
     def apply(self, context: Context, args: Argv) -> Reply:
-        order = orders.decode_order(args[0] if len(args) in {1, 2} else b"")
+        despite_oom = args[2:] == [orders.DESPITE_OOM]
+        order = orders.decode_order(args[0] if len(args) in {1, 2} or despite_oom else b"")
         if not self._can_take_part(context):
             raise CommandError("a transaction across slots needs a shard of cluster version 10; upgrade this shard")
         try:
-            return encode_msgpack(self._apply(context, order, parse_int(args[1], low=1) if args[1:] else 0))
+            with _memory_not_full(context, self._host.runner) if despite_oom else nullcontext():
+                return encode_msgpack(self._apply(context, order, parse_int(args[1], low=1) if args[1:] else 0))
         except NoRoomError as error:
             return encode_msgpack(error.outcome)
 
@@ -678,6 +680,17 @@ def _affects_writes(context: Context, part: Part) -> bool:
 def _random_values(context: Context, transaction: TransactionId) -> AbstractContextManager[None]:
     """Let a part draw the same values in its trial and when it commits."""
     return context.seeded(xxh3_64_intdigest(encode_msgpack(transaction)))
+
+
+@contextmanager
+def _memory_not_full(context: Context, runner: Runner) -> Iterator[None]:
+    was_full, context.out_of_memory = runner.full, False
+    runner.set_full(full=False)
+    try:
+        yield
+    finally:
+        context.out_of_memory = was_full or runner.full
+        runner.set_full(full=context.out_of_memory)
 
 
 @contextmanager

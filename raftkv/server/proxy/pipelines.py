@@ -56,6 +56,7 @@ IN_TURN_S: Final = 2.0
 """How long the reads of a failed batch are repeated one by one. The rest then start together, as their shard may be down."""
 SCRIPTS_TOGETHER_MAX: Final = 64
 """How many scripts of a pipeline share a transaction, and with it their locks and their time limit."""
+_UNKNOWN: Final = f"-{UnknownOutcomeError.code} ".encode()
 
 
 @cache
@@ -337,7 +338,7 @@ async def _run_scripts(router: Router, sender: Sender, steps: list[_Step], clien
             for argv in commands:
                 node.account.record_coordinated(client, context.db, argv, started)
         return split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(steps)) or []
-    if SCRIPT_ABORTED.encode() in reply:  # it must not run again
+    if reply.startswith(_UNKNOWN) or SCRIPT_ABORTED.encode() in reply:  # it may have committed, or was killed
         return [reply] * len(steps)
     return [(await _run_steps(router, sender, [step], client))[0] for step in steps]
 

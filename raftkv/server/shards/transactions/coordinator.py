@@ -19,7 +19,15 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.slots import HASH_TAG_ADVICE
-from raftkv.errors import NEEDS_OTHER_SLOTS, BusyError, LimitError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import (
+    NEEDS_OTHER_SLOTS,
+    BusyError,
+    LimitError,
+    NoLeaderError,
+    OutOfMemoryError,
+    RaftKVError,
+    UnknownOutcomeError,
+)
 from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
@@ -162,6 +170,7 @@ class _Attempt:
     read: dict[int, list[bytes]] | None = None
     """The replies so far by shard, for as long as every part has been read outside the log."""
     may_read: bool = True
+    is_despite_oom: bool = False
     allowance: int = 0
     """The size that its replies may have, or 0 for any. Its values may take as much, and its effects twice that."""
     used: dict[int, int] = field(default_factory=dict)
@@ -245,8 +254,7 @@ class TransactionCoordinator:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
-                if error.message.endswith(NEEDS_OTHER_SLOTS) and not findings.has_left_slots:
-                    findings.has_left_slots = True
+                if _may_run_here(transaction, error, findings):
                     continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 if transaction.session is None and transaction.once is None:
@@ -319,7 +327,7 @@ class TransactionCoordinator:
     async def _attempt(self, attempt: _Attempt) -> bytes:
         transaction = attempt.transaction
         plan = self._plan(attempt)
-        parts = _with_watches(plan.parts, transaction)
+        parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
         if decider not in parts and transaction.session is not None:
@@ -423,7 +431,7 @@ class TransactionCoordinator:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
         waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - attempt.timeouts.began)))
         left = attempt.allowance and max(attempt.allowance - sum(attempt.used.values()) + attempt.used.get(shard, 0), 1)
-        submission = replace(submission, waited_ms=waited_ms, allowance=left)
+        submission = replace(submission, waited_ms=waited_ms, allowance=left, despite_oom=attempt.is_despite_oom)
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
         except RaftKVError as error:
@@ -609,6 +617,18 @@ def _with_watches(parts: dict[int, Part], transaction: Transaction) -> dict[int,
 
 def _size_of(commands: list[list[bytes]]) -> int:
     return sum(WORD_BYTES * len(argv) + sum(map(len, argv)) for argv in commands)
+
+
+def _may_run_here(transaction: Transaction, refusal: RaftKVError, findings: Findings) -> bool:
+    """Return whether another attempt, which runs the scripts on this node, can overcome a refusal."""
+    if refusal.message.endswith(NEEDS_OTHER_SLOTS) and not findings.has_left_slots:
+        findings.has_left_slots = True
+        return True
+    is_one_script = not transaction.is_multi and any(map(_is_script, transaction.commands))
+    if is_one_script and refusal.message.startswith(f"{DISCARDED}{OutOfMemoryError.code} ") and not findings.is_full:
+        findings.has_left_slots = findings.is_full = findings.may_guess = True
+        return True
+    return False
 
 
 def _is_script(argv: list[bytes]) -> bool:

@@ -11,7 +11,7 @@ that part (:mod:`.exploration`).
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -25,19 +25,19 @@ from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.sorting import SORTS, pattern_keys
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
-from raftkv.errors import CommandError, RefusedError
+from raftkv.errors import CommandError, RefusedError, ScriptEndError
 from raftkv.machine.effects import Cause
 from raftkv.machine.transactions import discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
-from raftkv.server.shards.transactions.exploration import Run
+from raftkv.server.shards.transactions.exploration import GUESSED_STEPS_MAX, Run
 from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.replies import Merged, Source, Step
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
-from raftkv.server.shards.transactions.splitting import Split
+from raftkv.server.shards.transactions.splitting import Split, merge_values
 from raftkv.server.shards.transactions.values import (
     VALUE_BYTES_MAX,
     Detail,
@@ -94,6 +94,8 @@ class Inputs(NamedTuple):
     """The last time that any script has been given."""
     seed: int
     proto: int
+    is_full: bool
+    """Whether a shard's memory is full, so that a script follows the rules for that."""
 
 
 class Evaluation:
@@ -110,7 +112,8 @@ class Evaluation:
         self._eventual, self._report_denial = machine.shards.directory.eventual, machine.refused
         self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, seed=inputs.seed)
         self._ctx.on_denied = self._on_denied
-        self._ctx.publish, self._ctx.watchdog = self._publish, machine.local_watchdog
+        self._ctx.publish, self._ctx.watchdog = self._publish, self._watch
+        self._time_limit, self._ctx.out_of_memory = machine.local_watchdog, inputs.is_full
         self._ctx.memory = new_budget(Context(machine.keyspace, growth=machine.runner.growth))
         self._changed: dict[KeyRef, None] = {}
         self._declared: Collection[KeyRef] = ()
@@ -180,15 +183,23 @@ class Evaluation:
     def call(self, context: Context, argv: Argv) -> Reply:
         """Run a command of a script."""
         try:
-            if self._failure is not None:
-                return self._failure
-            call = self._resolver.resolve(context.db_index, argv)
-            reply = self._run_for_script(call)
+            if self._failure is None:
+                return self._run_for_script(self._resolver.resolve(context.db_index, argv))
         except UnsupportedError as error:
-            reply = self._failure = error.with_traceback(None)
+            self._failure = error.with_traceback(None)
         except CommandError as error:
-            reply = error.with_traceback(None)
-        return reply
+            return error.with_traceback(None)
+        return ScriptEndError("the script cannot go on")
+
+    def _watch(self) -> Callable[[float], bool]:
+        """Start timing a script. A long run also ends once it has guessed, which may be why it is long."""
+        is_late = None if self._time_limit is None else self._time_limit()
+
+        def must_stop(steps: float) -> bool:
+            is_lost = self._run is not None and self._run.has_guessed and steps > GUESSED_STEPS_MAX
+            return is_lost or self._failure is not None or (is_late is not None and is_late(steps))
+
+        return must_stop
 
     def _run_for_script(self, call: Call) -> Reply:
         assert call.command is not None
@@ -202,16 +213,18 @@ class Evaluation:
             self._check_declared(call)
         else:
             self._note_keys(run, call)
-            if call.split is not None and len(call.split.pieces) == 1 and self._needs_shard(run, call):
-                return self._ask_shard(run, call)
+            if call.split is not None and self._needs_shard(run, call):
+                if len(call.split.pieces) == 1:
+                    return self._ask_shard(run, call)
+                return merge_values(call.split, [self.call(self._ctx, piece) for _, piece in call.split.pieces])
             self._bring_values(run, call)
         reply, split = self._execute(call)
         if split is None or not (self._changed or call.spans_shards):
             return reply
         is_pop = call.spans_shards and SHORTCUTS[call.command.name].shards_reply
         if run is not None and is_pop and any(run.is_remote((call.database, key)) for key in call.keys):
-            ((_, piece),) = split.pieces  # a stand-in lacks the elements
-            return self._ask_shard(run, self._resolver.resolve(call.database, piece), guess=reply)
+            pieces = (self._resolver.resolve(call.database, piece) for _, piece in split.pieces)
+            return merge_values(split, [self._ask_shard(run, piece) for piece in pieces])  # stand-ins lack the elements
         for shard, piece in split.pieces:
             self._add_effect(shard, call.database, piece, None if split is call.split else Cause(call.argv[0]))
         return reply
@@ -260,11 +273,15 @@ class Evaluation:
         assert call.command is not None
         if call.command.group in UNLOCKED_GROUPS:
             return not call.command.write
-        if call.command.name in SORTS and not {b"BY", b"GET"}.isdisjoint(map(bytes.upper, call.argv[2:])):
+        if call.command.reads_any_key(call.argv):
             return False
-        return any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch))
+        if not any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch)):
+            return False
+        if call.command.name in SORTS and b"BY" in map(bytes.upper, call.argv[2:]):  # only a script's SORT orders a set
+            return bool(self._ask_shard(run, self._resolver.resolve(call.database, [b"TYPE", call.keys[0]])) != "set")
+        return True
 
-    def _ask_shard(self, run: Run, call: Call, guess: Reply = None) -> Reply:
+    def _ask_shard(self, run: Run, call: Call) -> Reply:
         """Add a command to its shard's part, and return the reply that it has there."""
         assert call.command is not None
         shard, used = call.shards[0], used_keys(call, self._scratch)
@@ -275,7 +292,7 @@ class Evaluation:
         if packed is not None:
             reply = unpack_reply(packed)
         else:  # as if the value were empty
-            reply = guess or (None if call.command.group in UNLOCKED_GROUPS else self._reply_to(call.argv))
+            reply = None if call.command.group in UNLOCKED_GROUPS else self._reply_to(call.argv)
         if not call.command.write or isinstance(reply, CommandError):
             self._effects.pop()  # its error is the script's to handle
         return reply
@@ -288,7 +305,7 @@ class Evaluation:
             check_computable(call)
         if any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch)):
             needs = {ref: need for ref, need in needs_of(call, self._scratch).items() if run.is_remote(ref)}
-            run.require_whole([ref for ref, need in needs.items() if need.detail in {Detail.WHOLE, Detail.GROUP}])
+            run.require_whole([ref for ref, need in needs.items() if need.detail is Detail.WHOLE])
             for need in needs.values():
                 self._create_stand_in(run, need)
             ctx.db_index = call.database

@@ -22,6 +22,9 @@ from raftkv.server.shards.transactions.values import Detail, Need, Value, within
 
 GUESSED_CALLS_MAX: Final = 5000
 """How far a run goes on after its first guess, which may have led it into an endless loop."""
+GUESSED_STEPS_MAX: Final = 5_000_000
+"""A run of more steps than this ends within a second of its first guess."""
+STALLS_MAX: Final = 2
 WAITS_MAX: Final = 4
 """Once the commands on a large value have cost this many rounds, it is copied if it fits."""
 _AHEAD_BYTES_MAX: Final = 1024 * 1024
@@ -38,6 +41,8 @@ class Findings:
     """The keys of the last run. The next attempt locks them in its first round, which cannot deadlock."""
     may_guess: bool = True
     """False once a shard has refused a round, because a wrong guess may have been the cause."""
+    is_full: bool = False
+    """Whether a shard has refused a script's writes for lack of memory."""
 
 
 class Tried(NamedTuple):
@@ -60,7 +65,7 @@ class Exploration:
         self.tried: dict[int, Tried] = {}
         self.waits: Counter[KeyRef] = Counter()
         """How many rounds the commands on each large value have cost."""
-        self._furthest_miss = 0
+        self._furthest_miss = self._stalls = 0
         self.reported = 0
         """How many of the scripts' denied commands are in the ACL log."""
 
@@ -77,9 +82,10 @@ class Exploration:
         self.values, self.tried = {}, {}
 
     def is_stuck(self, run: Run) -> bool:
-        """Return whether a run has found a new key no later than an earlier run did, as when a name holds the time."""
-        furthest, self._furthest_miss = self._furthest_miss, max(self._furthest_miss, run.first_miss)
-        return 0 < run.first_miss <= furthest
+        """Return whether runs keep finding a new key no later than earlier ones did, as when its name holds the time."""
+        is_stall = 0 < run.first_miss <= self._furthest_miss
+        self._furthest_miss, self._stalls = max(self._furthest_miss, run.first_miss), self._stalls + is_stall
+        return is_stall and self._stalls >= STALLS_MAX
 
 
 class Run:
@@ -124,7 +130,8 @@ class Run:
         """Note a key of the running command. One that has not been read is taken to be missing."""
         if (need := self._exploration.needs.get(key_ref)) is None:
             need = self.wanted.setdefault(key_ref, Need(*key_ref, Detail.IF_SMALL))
-            self.first_miss = self.first_miss or self._calls
+            if not self.has_guessed:
+                self.first_miss = self._calls
             self._guess()
         self.used.setdefault(key_ref, need)
 

@@ -35,6 +35,8 @@ class Submission(Struct, frozen=True, array_like=True):
     """The time since the transaction's first attempt began."""
     allowance: Natural = 0
     """The size that the part's replies or values may have, or 0 for any (:mod:`.allowances`)."""
+    despite_oom: bool = False
+    """Whether the part holds the writes that a script may make while memory is full."""
 
 
 class Answer(Struct, frozen=True, array_like=True):

@@ -23,7 +23,7 @@ from raftkv.protocol.replies import Raw
 from raftkv.rules import versioned
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
-from raftkv.server.shards.tasks import gather
+from raftkv.server.shards.tasks import Steps, gather
 from raftkv.server.shards.transactions.lock_queue import LockQueue, Purpose
 from raftkv.server.shards.transactions.messages import (
     MORE_LOCKS_S,
@@ -83,10 +83,11 @@ class Participant:
             return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log
         check_size = partial(self._check_size, submission.allowance)
         allowance = 0 if submission.may_read else submission.allowance  # with one, every replica tries the part
+        commit = partial(self._commit, order, allowance, despite_oom=submission.despite_oom)
         if isinstance(order, orders.Prepare) and order.round == orders.OPEN and order.at_ms and order.part.keys:
-            outcome = await self._lock_more(order, allowance, submission.waited_ms / 1000)
+            outcome = await self._lock_more(order, commit, submission.waited_ms / 1000)
         elif order.id in machine.transactions.prepared:  # it has its locks already
-            outcome = await self._commit(order, allowance)
+            outcome = await commit()
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
             claim = claim_of_part(machine.keyspace, order.part)
@@ -100,33 +101,34 @@ class Participant:
                         return Answer(Outcome("aborted", time_ms=now_ms), replies=replies)
                     if submission.allowance:
                         return Answer(Outcome("unread"))
-                outcome = await self._commit(order, allowance)
+                outcome = await commit()
             finally:
                 release()
         return (
-            await self._answer_prepared(submission, order.id, outcome)
-            if outcome.state == "prepared"
-            else Answer(outcome)
+            await self._answer_prepared(submission, order, outcome) if outcome.state == "prepared" else Answer(outcome)
         )
 
-    async def _lock_more(self, order: orders.Prepare, allowance: int, waited_s: float) -> Outcome:
+    async def _lock_more(self, order: orders.Prepare, commit: Callable[[], Steps[Outcome]], waited_s: float) -> Outcome:
         part, (least_s, most_s) = order.part, MORE_LOCKS_S
         claim = claim_of_part(self._replica.machine.keyspace, Part(part.database, keys=part.keys, writes=part.writes))
         release = await self.queue.acquire(claim, Purpose.LOCK, min(max(waited_s, least_s), most_s), holder=order.id)
         if release is None:
             return Outcome("locked")
         try:
-            return await self._commit(order, allowance)
+            return await commit()
         finally:
             release()
 
-    async def _answer_prepared(self, submission: Submission, transaction: TransactionId, outcome: Outcome) -> Answer:
+    async def _answer_prepared(
+        self, submission: Submission, order: orders.Prepare | orders.Decide, outcome: Outcome
+    ) -> Answer:
+        transaction, at_ms = order.id, order.at_ms or outcome.time_ms  # the coordinator may keep its time
         machine, check_size = self._replica.machine, partial(self._check_size, submission.allowance)
         if submission.may_read:
             replies = read_prepared(machine, transaction, self._rng, check_size)
             return Answer(Outcome("unread") if replies is None and submission.allowance else outcome, replies=replies)
         if submission.query:
-            answer = await self._read(transaction, submission.query, outcome)
+            answer = await self._read(transaction, submission.query, outcome, at_ms)
             check_size(len(answer.values) + sum(map(len, outcome.replies or ())))
             return answer
         trial = machine.transactions.trials.get(transaction)
@@ -136,17 +138,20 @@ class Participant:
     async def _check_version(self, _version: int) -> None:
         """Raise CommandError if this shard is too old to take part in transactions."""
 
-    async def _commit(self, order: orders.TransactionOrder, allowance: int = 0) -> Outcome:
-        return _OUTCOME.decode(_decoded(await self._replica.commit_group(transaction_group(order, allowance))))
+    async def _commit(
+        self, order: orders.TransactionOrder, allowance: int = 0, *, despite_oom: bool = False
+    ) -> Outcome:
+        group = transaction_group(order, allowance, despite_oom=despite_oom)
+        return _OUTCOME.decode(_decoded(await self._replica.commit_group(group)))
 
-    async def _read(self, transaction: TransactionId, query: bytes, outcome: Outcome) -> Answer:
+    async def _read(self, transaction: TransactionId, query: bytes, outcome: Outcome, at_ms: int) -> Answer:
         """Read outside the log. While this replica has the locks, it has the values that they protect."""
         machine = self._replica.machine
         if transaction not in machine.transactions.prepared or machine.index < outcome.index:
             await self._replica.barrier()  # a deposed leader gets the result before it applies
         if transaction not in machine.transactions.prepared or not machine.shards.is_valid:
             return Answer(Outcome("aborted"))
-        return Answer(outcome, read_values(machine, query, outcome.time_ms), revision=machine.catalog.revision)
+        return Answer(outcome, read_values(machine, query, at_ms), revision=machine.catalog.revision)
 
     # ------------------------------------------------------------ WATCH
     async def _watch(self, registrations: list[Registration]) -> list[Outcome]:

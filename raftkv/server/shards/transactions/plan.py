@@ -94,6 +94,11 @@ class TransactionPlan:
         """Whether any number of rounds may precede the final one (:mod:`.exploration`)."""
         return self._exploration is not None
 
+    @property
+    def is_despite_oom(self) -> bool:
+        """Whether the script runs under the rules for full memory, so that the shards must accept its writes."""
+        return self._exploration is not None and self._exploration.findings.is_full
+
     def _at(self, positions: Iterable[int]) -> list[Call]:
         return [call for at in sorted(positions) if isinstance(call := self._calls[at], Call)]
 
@@ -150,8 +155,8 @@ class TransactionPlan:
         """Take the answers to a round, and replace the parts by those of the next. Raises CommandError."""
         values = decode_values(answer.values for shard, answer in answers.items() if shard in self.queries)
         exploration, time_ms = self._exploration, max(answer.outcome.time_ms for answer in answers.values())
-        # Missing keys do not show that the clock lags behind their locks, and a key named after the time needs it to stop.
-        if time_ms > self.at_ms and (values or not self._is_stuck):
+        has_expired = any(value.expire_at_ms is not None and value.expire_at_ms <= time_ms for value in values)
+        if time_ms > self.at_ms and (has_expired or not self._is_stuck):  # a key named after the time needs it to stop
             self.at_ms, self._time_us = time_ms, self._machine.keyspace.library.time_us
         for shard, answer in answers.items():
             if exploration is not None and (replies := answer.outcome.replies) is not None:
@@ -180,7 +185,7 @@ class TransactionPlan:
 
     def _evaluate(self, builder: PartsBuilder, values: Mapping[KeyRef, Value], run: Run | None) -> None:
         inputs, last = (
-            Inputs(self.at_ms, self._time_us, self._seed, self._transaction.proto),
+            Inputs(self.at_ms, self._time_us, self._seed, self._transaction.proto, self.is_despite_oom),
             max(self._computed, default=0),
         )
         with closing(Evaluation(self._machine, self._resolver, builder, inputs, run)) as evaluation:
@@ -202,7 +207,7 @@ class TransactionPlan:
             for shard, part in builder.parts().items()
             if (commands := run.to_try(shard, part.commands))
         }
-        self._is_stuck = exploration.is_stuck(run) and exploration.needs.keys().isdisjoint(run.wanted)
+        self._is_stuck = exploration.is_stuck(run)
         self._ask_for(run.wanted, () if self.only_reads else {key for _, key in run.wanted}, exploration.needs)
 
     def layout(self) -> bytes:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from raftkv.commands import routing
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError
+from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.server.shards.transactions.replies import Merge
 
 _MERGES: Final[dict[object, Merge]] = {
@@ -71,6 +72,21 @@ def by_stream(argv: Argv, shards: list[int]) -> Split:
     options, keys, ids = argv[: -2 * count], argv[-2 * count : -count], argv[-count:]
     pieces = [(shard, [*options, key, after]) for shard, key, after in zip(shards, keys, ids, strict=True)]
     return Split(pieces, Merge.STREAMS)
+
+
+def merge_values(split: Split, replies: list[Reply]) -> Reply:
+    """Return the reply that a script gets, given those to the pieces. :mod:`.replies` does the same in RESP."""
+    if errors := [reply for reply in replies if isinstance(reply, CommandError)]:
+        return errors[0]
+    match split.merge:
+        case Merge.SUM:
+            return sum(replies)
+        case Merge.KEY_ORDER:
+            items = [iter(reply or ()) for reply in replies]
+            return [next(items[at], None) for at in split.order]
+        case Merge.STREAMS:
+            return NamedPairs(pair for reply in replies if isinstance(reply, list) for pair in reply) or NIL_ARRAY
+    return replies[0]
 
 
 def _grouped(words: Argv, step: int, shards: list[int]) -> dict[int, Argv]:

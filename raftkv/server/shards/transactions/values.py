@@ -98,8 +98,8 @@ class Value(Struct, array_like=True):
         return self.elements >= 0
 
 
-def _left_there(database: int, key: bytes) -> Value:
-    return Value(database, key, None, 0, -1, [])
+def _left_there(database: int, key: bytes, expire_at_ms: int | None) -> Value:
+    return Value(database, key, expire_at_ms, 0, -1, [])
 
 
 class _Total:
@@ -161,7 +161,7 @@ def within_limits(values: Mapping[KeyRef, Value], needs: Mapping[KeyRef, Need]) 
     total, kept = _Total(), dict(values)
     for key_ref, value in sorted(values.items(), key=lambda item: _is_optional(needs[item[0]])):
         if not value.is_here or (_is_optional(needs[key_ref]) and not total.has_room(value.size, value.elements)):
-            kept[key_ref] = _left_there(*key_ref)
+            kept[key_ref] = _left_there(*key_ref, value.expire_at_ms)
         else:
             total.add(value.key, value.size, value.elements)
     return kept
@@ -190,7 +190,7 @@ def _read(db: Database, need: Need, total: _Total) -> Value:
     key = need.key
     if _is_optional(need):
         if not _may_be_copied(db, need, total):
-            return _left_there(need.database, key)
+            return _left_there(need.database, key, db.expire_at(key))
     elif need.detail is not Detail.WHOLE:
         value_type = db.type_at(key)
         assert value_type is not None
@@ -257,6 +257,8 @@ def part_query(need: Need) -> Argv | None:
             return [b"LINDEX", need.key, b"0" if need.detail is Detail.LEFT_END else b"-1"]
         case Detail.MEMBER:
             return [b"SISMEMBER", need.key, need.name]
+        case Detail.GROUP:
+            return [b"XPENDING", need.key, need.name, b"-", b"+", b"0"]
     return None
 
 
@@ -268,7 +270,7 @@ def stand_in(need: Need, type_name: str, part: Reply) -> Argv:
             return [b"RPUSH", key, part]
         case Detail.MEMBER, "set":
             return [b"SADD", key, need.name if part == 1 else need.name + b"'"]
-        case Detail.GROUP, "stream" if part:
+        case Detail.GROUP, "stream" if part is True or isinstance(part, list):
             return [b"XGROUP", b"CREATE", key, need.name, b"0", b"MKSTREAM"]
     name, *args = _ONE_OF_TYPE.get(type_name, [b"SET", b""])
     return [name, key, *args]

@@ -102,7 +102,7 @@ class PlannedCluster:
                 raise results
             replies = [*map(pack_reply, results)]
         if shard in plan.queries:
-            values = read_values(machine, plan.queries[shard], time_ms if plan.is_open else self.now_ms)
+            values = read_values(machine, plan.queries[shard], plan.at_ms or self.now_ms)
         return Answer(Outcome("prepared", replies, time_ms), values)
 
     def execute_part(self, shard, part, time_ms):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.server.shards import Transaction
@@ -163,6 +164,61 @@ def test_a_guess_that_loops_or_fails_does_not_count(world):
     assert run(world, ["EVAL", "while not redis.call('GET', 'ready') do end return 1", 1, "other"]) == 1
     refused = "if not redis.call('LINDEX', 'queue', 0) then redis.call('DBSIZE') end return 1"
     assert run(world, ["EVAL", refused, 1, "other"]) == 1
+
+
+def test_a_guess_that_loops_without_commands_does_not_count(world):
+    direct(world, "SET", "step", 10)
+    text = "local step, sum = redis.call('GET', 'step') or 0, 0 while sum < 100 do sum = sum + step end return sum"
+    assert run(world, ["EVAL", text, 1, "other"]) == 100
+
+
+def test_a_loop_does_not_take_the_error_for_another_slot_as_a_reply(world, monkeypatch):
+    direct(world, "RPUSH", "queue", 1, 2, 3)
+    check, calls = ScriptSlot.check, []
+    monkeypatch.setattr(ScriptSlot, "check", lambda *args: (calls.append(1), check(*args))[1])
+    text = "for count = 0, 99 do if not redis.pcall('LPOP', 'queue') then return count end end"
+    assert (run(world, ["EVAL", text, 1, "other"]), len(calls)) == (3, 1)
+
+
+def test_commands_that_split_by_shard_need_no_copies(world):
+    one, other, large = key_on(world, 0), key_on(world, 1), bytes(VALUE_BYTES_MAX + 1)
+    call = ["EVAL", "return redis.call(unpack(ARGV))", 0]
+    direct(world, "SET", one, large)
+    assert run(world, [*call, "MGET", other, one]) == [None, large]
+    direct(world, "DEL", one)
+    for key, entry in (one, 1), (other, 1), (one, 2):
+        direct(world, "XADD", key, entry, "f", large if entry == 2 else "v")
+        owner(world, key).run(["XGROUP", "CREATE", key, "g", 0])
+    expected = [[key.encode(), [[b"1-0", [b"f", b"v"]]]] for key in (one, other)]
+    assert run(world, [*call, "XREAD", "COUNT", 1, "STREAMS", one, other, 0, 0]) == expected
+    assert run(world, [*call, "XREADGROUP", "GROUP", "g", "c", "COUNT", 1, "STREAMS", one, other, ">", ">"]) == expected
+    assert run(world, [*call, "XREADGROUP", "GROUP", "h", "c", "STREAMS", one, other, ">", ">"]).code == "NOGROUP"
+    direct(world, "RPUSH", "queue", *BACKLOG)
+    assert run(world, ["EVAL", "return redis.call('SORT', 'queue', 'BY', 'nosort', 'LIMIT', 1, 1)", 2, one, other]) == [
+        b"1"
+    ]
+
+
+def test_the_time_stops_for_keys_that_are_named_after_it_and_exist(world):
+    for number in range(500):
+        direct(world, "SET", f"ring:{number}", 0)
+    text = "return redis.call('INCR', 'ring:' .. math.floor(redis.call('TIME')[2] / 1000) % 500)"
+    before = entries(world)
+    assert run(world, ["EVAL", text, 1, "other"]) == 1
+    assert entries(world) - before < 20
+
+
+def test_full_memory_treats_a_script_as_on_one_node(world):
+    source, target = key_on(world, 0), key_on(world, 1)
+    direct(world, "RPUSH", source, 1, 2)
+    for group in world.groups:
+        group.machine.runner.set_full(full=True)
+    add = "redis.call('RPUSH', ARGV[1], 'x')"
+    assert run(world, ["EVAL", f"return {add}", 1, source, target]).code == "OOM"
+    assert run(world, ["EVAL", "return type(redis.pcall('SET', ARGV[1], 1).err)", 1, source, target]) == b"string"
+    assert run(world, ["EVAL", f"redis.call('LPOP', KEYS[1]) return {add}", 1, source, target]) == 1
+    assert run(world, ["EVAL", f"#!lua flags=allow-oom\nreturn {add}", 1, source, target]) == 2
+    assert direct(world, "RPUSH", target, "y").code == "OOM"
 
 
 def test_a_transaction_gives_its_script_the_earlier_writes(world):
