@@ -122,8 +122,6 @@ PORTABLE_ARITHMETIC: Final = since(V11)
 """Scripts give the same results on every processor and with every C library."""
 RUNNING_HASH: Final = since(V11)
 """Members compare a hash of what scripts and hooks write."""
-POP_RECEIPTS: Final = since(V11)
-"""A proxy gives a receipt for each element that a shard has popped for it."""
 
 PEER_MESSAGES: Final = {
     b"K": since(V3),  # analytics

@@ -15,6 +15,8 @@ from raftkv.versions import LATEST
 
 _GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
+READS_ALL_KEYS: Final = frozenset({"KEYS", "SCAN", "DBSIZE", "RANDOMKEY"})
+"""The commands without keys that a script may call across shards."""
 
 
 def is_served(keyspace: Keyspace, slot: int) -> bool:

@@ -22,7 +22,7 @@ from raftkv.rules import versioned
 from raftkv.scripting import Engine, Program, parse_library_shebang
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
-from raftkv.versions import PORTABLE_ARITHMETIC, V9, V10
+from raftkv.versions import V9, V10
 from raftkv.work import HOOK_CALL, WorkBudget
 
 _START_STEPS: Final = 1500
@@ -173,7 +173,8 @@ class LuaCalls:
         """Return the function's result or error. Raises CommandError if ``budget`` does not allow the call."""
         budget.spend(_START_STEPS + _ARG_STEPS * len(args) + sum(map(len, args)) // _BYTES_PER_STEP)
         program = self._program(hook)
-        runtime = self._chosen.get((program.code, ctx.version, reads)) or self._choose(program, ctx.version, reads)
+        if (runtime := self._chosen.get(choice := (program.code, ctx.version, reads))) is None:
+            runtime = self._chosen[choice] = self._choose(program, ctx.version, reads)
         result = runtime.run(ctx, program, [b"FCALL", hook.source, b"1", key, *args], 1, None, reads=reads)
         assert isinstance(runtime.engine, Engine)
         steps = runtime.engine.steps_spent
@@ -182,15 +183,14 @@ class LuaCalls:
             return HOOK_CALL.error(ctx.version)
         return result
 
+    @versioned
     def _choose(self, program: Program, version: int, reads: bool) -> ScriptRuntime:
         """Return the interpreter for a library. As with FCALL, one that has no room for guards keeps that of version 10."""
         runtime = self._runtime(version, reads)
-        if version in PORTABLE_ARITHMETIC:
-            try:
-                runtime.engine.check(program)
-            except CommandError:
-                runtime = self._runtime(V10, reads)
-        self._chosen[program.code, version, reads] = runtime
+        try:
+            runtime.engine.check(program)
+        except CommandError:
+            return self._runtime(V10, reads)
         return runtime
 
     def _runtime(self, version: int, reads: bool) -> ScriptRuntime:

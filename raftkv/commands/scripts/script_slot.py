@@ -15,6 +15,7 @@ from typing import Final
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
+    READS_ALL_KEYS,
     check_flush,
     check_prefix,
     check_sees_all_keys,
@@ -78,7 +79,7 @@ class ScriptSlot:
         slots = {key_slot(key) for key in slot_keys(command, argv)}
         if not slots:
             if self._via_proxy and command is not None:
-                check = partial(check_sees_all_keys, keyspace, command, argv, self._slots[0] if self._slots else None)
+                check = partial(self._check_sees_all_keys, keyspace, command, argv, version)
                 if reads is None:
                     check()
                 else:  # other slots may move before the commit
@@ -92,7 +93,10 @@ class ScriptSlot:
                 reads.read(b"slot %d" % slot, partial(self._check_free, keyspace, slot, version))
                 reads.slots.add(slot)
             self._slots, self.states[slot] = [slot], OWNED
-        if any(self.states[slot] != OWNED for slot in slots) or _sorts_by_other_slots(command, argv, version):
+        is_outside = any(self.states[slot] != OWNED for slot in slots)
+        if is_outside and reads is None and _is_still_whole(keyspace, slots, version):
+            return
+        if is_outside or _sorts_by_other_slots(command, argv, version):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
             raise self._leave(f"Script attempted to access keys that do not hash to the same slot; {remedy}", version)
 
@@ -112,6 +116,12 @@ class ScriptSlot:
         self.left = self.left or message
         return LimitError(message) if self._is_hook else ScriptEndError(message)
 
+    def _check_sees_all_keys(self, keyspace: Keyspace, command: Command, argv: Argv, version: int) -> None:
+        try:
+            check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None)
+        except LimitError as error:
+            raise self._leave(error.message, version) if command.name in READS_ALL_KEYS else error from None
+
     def _check_free(self, keyspace: Keyspace, slot: int, version: int) -> None:
         if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:
             self.refused = slot if self._may_refuse else None
@@ -122,6 +132,16 @@ class ScriptSlot:
                 "the script is sent to its shard",
                 version,
             )
+
+
+@versioned
+def _is_still_whole(keyspace: Keyspace, slots: set[int], _version: int) -> bool:
+    """Allow any free slot until the only shard gives up its first. As with commands in several slots, scripts that were
+    sent while the cluster was unsharded are still arriving then, and nobody would run them again.
+    """
+    states = keyspace.slot_states
+    assert states is not None
+    return keyspace.rebalancing and FOREIGN not in states and all(states[slot] == OWNED for slot in slots)
 
 
 @versioned

@@ -16,6 +16,6 @@ def _error_to_catch(_slot: object, message: str, _version: int) -> LimitError:
     return LimitError(message)
 
 
-@replaces(script_slot._sorts_by_other_slots)
-def _left_to_sort(*_args: object) -> bool:
+@replaces(script_slot._sorts_by_other_slots, script_slot._is_still_whole)
+def _never(*_args: object) -> bool:
     return False

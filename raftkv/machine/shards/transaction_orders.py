@@ -28,6 +28,8 @@ KEEP_MS: Final = 60_000
 """A shard accepts a transaction for this long after its start, and remembers its outcome at least as long."""
 OPEN: Final = 0
 """The round of a :class:`Prepare` that may be repeated with more keys."""
+LOCK_ALL: Final = [b"(LOCKALL)"]
+"""An unknown command. As the last of a first open round, which runs nothing, it locks all slots."""
 DESPITE_OOM: Final = b"DESPITEOOM"
 """Admits a part although memory is full, as Redis admits the writes of a script that has begun to write."""
 _ANY_SIZE: Final = 2**62

@@ -118,6 +118,8 @@ class Host(Protocol):
 
 def claim_of_part(keyspace: Keyspace, part: Part, version: int = LATEST) -> Claim:
     """Return what a part locks."""
+    if part.commands and part.commands[-1] == orders.LOCK_ALL:
+        return EVERYTHING
     keys = [*part.keys, *(watched.key for watched in part.watches)]
     return claim_of(keyspace, part.commands, version, keys, writes=part.writes)
 

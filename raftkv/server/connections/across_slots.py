@@ -19,6 +19,7 @@ from raftkv.machine.batch import SessionRequest, WatchedKey
 from raftkv.machine.shards.transaction_orders import Once
 from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.replies import OK, Raw, Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand
 from raftkv.server.connections.admission import take_transaction
@@ -28,20 +29,20 @@ from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Transaction, Watch
 from raftkv.store.slots import key_slot
-from raftkv.versions import OPEN_ROUNDS
 
 _LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
 """The server commands that run with a transaction's data commands."""
 
 
-def can_reach_any_key(node: ConnectionHost) -> bool:
-    """Return whether the coordinator can run a script that leaves its slots. Below that, it gains nothing by taking one."""
-    return node.machine.cluster_version in OPEN_ROUNDS
+@versioned
+def can_reach_any_key(_version: int) -> bool:
+    """Return whether the coordinator can run a script that leaves its slots."""
+    return True
 
 
 def spans_slots(node: ConnectionHost, queue: Sequence[ResolvedCommand]) -> bool:
     """Return whether commands may use the keys of several slots."""
-    if can_reach_any_key(node) and any(
+    if can_reach_any_key(node.machine.cluster_version) and any(
         item.argv[0].upper() in SCRIPTS or reads_other_slots(item.command, item.argv) for item in queue
     ):
         return True

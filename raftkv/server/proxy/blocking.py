@@ -22,12 +22,12 @@ from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.required_versions import command_requirement
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import NIL_ARRAY
+from raftkv.rules import versioned
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
 from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
 from raftkv.server.proxy.exchange import Exchange, Outcome
 from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in
 from raftkv.store.slots import key_slot
-from raftkv.versions import POP_RECEIPTS
 
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
@@ -102,7 +102,8 @@ class BlockedCommand:
             shard, self._sender, encode_command(argv), 1, writes=writes
         )
         exchange.is_patient, exchange.is_final = True, self._is_final
-        exchange.gives_receipt = writes and self._router.node.shards.control.view.cluster_version(shard) in POP_RECEIPTS
+        version = self._router.node.shards.control.view.cluster_version(shard)
+        exchange.gives_receipt = writes and version > 0 and _takes_receipts(version)
         exchange.on_sent = partial(self._start_timer, is_resent=is_resent)
         await exchange.attempt()
         if exchange.outcome is None:
@@ -216,3 +217,9 @@ class BlockedCommand:
             if reply.partition(b" ")[0] not in _TRANSIENT:
                 return decode(reply)
             await asyncio.sleep(PUT_BACK_S)
+
+
+@versioned
+def _takes_receipts(_version: int) -> bool:
+    """Return whether a shard keeps a proxied pop unconfirmed until the proxy sends a receipt."""
+    return True

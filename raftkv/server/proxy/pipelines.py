@@ -285,7 +285,8 @@ async def run_parsed(router: Router, sender: Sender, commands: list[Argv], clien
     """
     if not (eventual := router.is_eventual(sender.context.db)):
         await router.scripts.share(commands, is_coordinated=False)
-    steps = [_Step(argv, eventual=eventual, reaches_any_key=can_reach_any_key(router.node)) for argv in commands]
+    reaches_any_key = can_reach_any_key(router.node.machine.cluster_version)
+    steps = [_Step(argv, eventual=eventual, reaches_any_key=reaches_any_key) for argv in commands]
     at = 0
     with closing(Replies(router.collected, len(steps))) as replies:
         for same in _in_turns(steps):

@@ -30,6 +30,7 @@ from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.messages import SUBMIT
 from raftkv.server.shards.transactions.recovery import Recovery
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
+from raftkv.server.shards.transactions.values import SMALL_BYTES_MAX
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
 
@@ -37,6 +38,7 @@ __all__ = [
     "DESCRIBE",
     "ELECTION_S",
     "SERVICE",
+    "SMALL_BYTES_MAX",
     "SUBMIT",
     "Add",
     "Caller",

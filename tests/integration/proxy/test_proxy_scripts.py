@@ -6,16 +6,18 @@ import pytest
 
 from raftkv.admin.resp import encode
 from raftkv.commands.registry import all_commands
+from raftkv.commands.slots import READS_ALL_KEYS
 from raftkv.server.proxy.spanning import spanning_handler
 
 CALL = "return redis.call(unpack(ARGV))"
 REFUSAL = "would miss the keys of other shards"
 
 
-def test_every_command_that_spans_shards_is_refused(proxy, key):
+def test_every_other_command_that_spans_shards_is_refused(proxy, key):
     proxy.request("SET", key, 1)
     commands = [item for parent in all_commands() for item in parent.subcommands.values() or [parent]]
     spanning = [item for item in commands if item.scope == "data" and spanning_handler(item.full_name, eventual=False)]
+    spanning = [item for item in spanning if item.name not in READS_ALL_KEYS]
     assert len(spanning) > 10
     for command in spanning:
         words = command.full_name.split()
@@ -24,13 +26,8 @@ def test_every_command_that_spans_shards_is_refused(proxy, key):
     assert proxy.request("DBSIZE") == 1
 
 
-def error_of(executed):
-    assert executed.startswith("EXECABORT"), executed
-    return executed
-
-
 @pytest.mark.parametrize("restricted", [False, True])
-def test_every_way_to_run_a_script_is_covered(proxy, other, key, restricted):
+def test_every_way_to_run_a_script_is_covered(sharded, proxy, other, key, restricted):
     body = "function(_, args) return redis.call(args[1]) end"
     code = f"#!lua name=calls\nredis.register_function{{function_name='call', callback={body}, flags={{'no-writes'}}}}"
     proxy.request("FUNCTION", "LOAD", "REPLACE", code)
@@ -39,30 +36,29 @@ def test_every_way_to_run_a_script_is_covered(proxy, other, key, restricted):
     if restricted:
         proxy.request("AUTH", "scripter", "secret")
         assert "can't run this command" in proxy.call("EVAL", CALL, 1, key, "TIME")
+    other.request("MSET", sharded.key_in(0), 1, sharded.key_in(1), 1)
     for name, script in scripts.items():
         for suffix in ("", "_RO"):
-            call = (name + suffix, script, 1, key, "DBSIZE")
-            assert REFUSAL in proxy.call(name + suffix, script, 0, "DBSIZE")
-            assert all(REFUSAL in proxy.call(*call) for _ in range(3))
-            proxy.send(b"".join(map(encode, [("SET", key, 1), call, ("MULTI",), call, ("EXEC",)])))
-            _, pipelined, _, _, queued = (proxy.read() for _ in range(5))
-            assert REFUSAL in pipelined
-            assert REFUSAL in error_of(queued)
-            proxy.send(b"".join(map(encode, [("MULTI",), (name + suffix, script, 0, "DBSIZE"), ("EXEC",)])))
-            _, _, keyless = (proxy.read() for _ in range(3))
-            assert REFUSAL in error_of(keyless)
+            call, keyless = (name + suffix, script, 1, key, "DBSIZE"), (name + suffix, script, 0, "DBSIZE")
+            assert [proxy.call(*argv) for argv in (keyless, call, call)] == [2] * 3
+            proxy.send(b"".join(map(encode, [("SET", key, 1), call, ("MULTI",), call, keyless, ("EXEC",)])))
+            _, pipelined, _, _, _, queued = (proxy.read() for _ in range(6))
+            assert (pipelined, queued) == (2, [2, 2])
     assert "raft.as" not in str(other.request("INFO", "commandstats"))
     other.request("ACL", "DELUSER", "scripter")
     other.request("FUNCTION", "DELETE", "calls")
 
 
-def test_a_pattern_within_the_slot_of_the_script_is_allowed(proxy, key):
+def test_a_pattern_finds_the_keys_of_any_slot(sharded, proxy, key):
     name, pattern = b"cache:{%b}:1" % key, b"cache:{%b}:*" % key
     proxy.request("SET", name, 1)
     assert proxy.request("EVAL", CALL, 1, key, "KEYS", pattern) == [name]
     assert proxy.request("EVAL", CALL, 1, key, "SCAN", 0, "MATCH", pattern, "COUNT", 1000)[1] == [name]
-    for words in [("KEYS", b"*" + pattern), ("KEYS", "{other}*"), ("SCAN", 0, "MATCH", pattern, "match", "*")]:
-        assert REFUSAL in proxy.call("EVAL", CALL, 1, key, *words)
+    others = [sharded.key_in(shard, "cache:").encode() for shard in (0, 1)]
+    proxy.request("MSET", others[0], 1, others[1], 1)
+    assert sorted(proxy.request("EVAL", CALL, 1, key, "KEYS", "cache:*")) == sorted([name, *others])
+    scan = "SCAN", 0, "MATCH", pattern, "match", "*", "COUNT", 1000
+    assert sorted(proxy.request("EVAL", CALL, 1, key, *scan)[1]) == sorted([name, *others])
 
 
 def test_the_client_port_and_eventual_databases_keep_their_behaviour(sharded, other):

@@ -153,7 +153,7 @@ def test_a_transaction_that_is_queued_before_the_first_shard_never_covers_one_sh
             assert (wire.do("MULTI"), wire.do(*argv)) == (OK, ("simple", "QUEUED"))
         sharded.add(1)
         assert plain.do("EXEC") == ("array", [("integer", 8)])
-        assert "would miss the keys of other shards" in str(script.do("EXEC"))
+        assert script.do("EXEC") == ("array", [("integer", 100)])
         assert [str(wire.do("EXEC")[1])[:9] for wire in others] == ["EXECABORT"] * len(spanning)
         assert plain.do("DBSIZE") == ("integer", 100)
         assert flush.do("EXEC") == ("array", [OK])

@@ -16,8 +16,7 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.shards import Transaction, Watch
-from raftkv.server.shards.transactions.values import SMALL_BYTES_MAX
+from raftkv.server.shards import SMALL_BYTES_MAX, Transaction, Watch
 from raftkv.store.slots import key_slot
 
 LISTS: Final = (b"a", b"b", b"c", b"d")

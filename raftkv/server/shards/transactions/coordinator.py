@@ -73,6 +73,7 @@ SCRIPT_S: Final = 5.0
 """The least that the timeouts allow for scripts, once an order with one has not been answered in time."""
 TRANSFER_S_MAX: Final = 2.0
 """The most that they allow for large replies."""
+RENEW_S: Final = PATIENCE_MS / 4000
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
@@ -358,22 +359,31 @@ class TransactionCoordinator:
 
     async def _compute(self, attempt: _Attempt, plan: TransactionPlan, answers: dict[int, Answer]) -> None:
         """Run the commands here, with as many open rounds as they need, until the plan has its final parts."""
-        clock = self._replica.clock
+        clock, base_s = self._replica.clock, attempt.extra_s
+        heard = dict.fromkeys(answers, attempt.began)
         while True:
             started = clock.monotonic()
             plan.complete(answers)
-            attempt.timeouts.on_run(clock.monotonic() - started)
+            attempt.timeouts.on_run(took_s := clock.monotonic() - started)
+            size = sum(_size_of(part.commands) for part in plan.parts.values())
+            attempt.extra_s = max(attempt.extra_s, base_s + took_s + size / BYTES_PER_S)
             attempt.used.clear()
             if 0 < attempt.allowance < max(plan.result_bytes // 2, plan.value_bytes, len(plan.layout())):
                 raise _LargeError("")
             if plan.is_final:
                 return
+            if plan.must_restart:
+                raise _RetryError(_BUSY)
             if clock.monotonic() > attempt.began + (
                 attempt.transaction.script_limit_s or attempt.transaction.timeout_s
             ):
                 raise LimitError(_TOO_MANY_ROUNDS)
+            # An empty round renews the locks of a shard that this one does not need.
+            idle = [shard for shard, at in heard.items() if clock.monotonic() + took_s - at > RENEW_S]
+            parts = dict.fromkeys(idle, Part(attempt.transaction.database)) | plan.parts
+            heard |= dict.fromkeys(parts, clock.monotonic())
             try:
-                answers = await self._prepare_all(attempt, plan, plan.parts)
+                answers = await self._prepare_all(attempt, plan, parts)
             except RaftKVError as error:
                 if error.code in _TRANSIENT or not attempt.findings.may_guess:
                     raise

@@ -21,7 +21,7 @@ from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
-from raftkv.commands.slots import HASH_TAG_ADVICE
+from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS
 from raftkv.commands.sorting import SORTS, pattern_keys
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
@@ -32,12 +32,12 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
-from raftkv.server.shards.transactions.exploration import GUESSED_STEPS_MAX, Run
+from raftkv.server.shards.transactions.exploration import Run
 from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.replies import Merged, Source, Step
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
-from raftkv.server.shards.transactions.splitting import Split, merge_values
+from raftkv.server.shards.transactions.splitting import Split, merge_listings, merge_values
 from raftkv.server.shards.transactions.values import (
     VALUE_BYTES_MAX,
     Detail,
@@ -184,6 +184,8 @@ class Evaluation:
         """Run a command of a script."""
         try:
             if self._failure is None:
+                if self._run is not None and argv[0].upper().decode("latin-1") in READS_ALL_KEYS:
+                    return self._ask_all_shards(self._run, context.db_index, argv)
                 return self._run_for_script(self._resolver.resolve(context.db_index, argv))
         except UnsupportedError as error:
             self._failure = error.with_traceback(None)
@@ -196,7 +198,7 @@ class Evaluation:
         is_late = None if self._time_limit is None else self._time_limit()
 
         def must_stop(steps: float) -> bool:
-            is_lost = self._run is not None and self._run.has_guessed and steps > GUESSED_STEPS_MAX
+            is_lost = self._run is not None and self._run.is_lost(steps)
             return is_lost or self._failure is not None or (is_late is not None and is_late(steps))
 
         return must_stop
@@ -263,11 +265,14 @@ class Evaluation:
     def _note_keys(self, run: Run, call: Call) -> None:
         run.next_call()
         for key_ref, _ in used_keys(call, self._scratch):
-            if key_ref[0] in self._eventual:
-                raise UnsupportedError(
-                    "an eventual database cannot be used together with a linearizable one; nothing was done"
-                )
+            self._check_database(key_ref[0])
             run.use(key_ref)
+
+    def _check_database(self, number: int) -> None:
+        if number in self._eventual:
+            raise UnsupportedError(
+                "an eventual database cannot be used together with a linearizable one; nothing was done"
+            )
 
     def _needs_shard(self, run: Run, call: Call) -> bool:
         assert call.command is not None
@@ -296,6 +301,20 @@ class Evaluation:
         if not call.command.write or isinstance(reply, CommandError):
             self._effects.pop()  # its error is the script's to handle
         return reply
+
+    def _ask_all_shards(self, run: Run, database: int, argv: Argv) -> Reply:
+        """Run a command such as KEYS at this point of every shard's part, and merge the replies."""
+        run.next_call()
+        self._check_database(database)
+        run.require_all_slots()
+        found = []
+        for shard in self._builder.shards:
+            self._add_effect(shard, database, argv)
+            self._effects.pop()
+            found.append(run.reply_to_last(shard, self._builder.commands_of(shard), ()))
+        if len(replies := [unpack_reply(packed) for packed in found if packed is not None]) < len(found):
+            raise UnsupportedError("this run has ended")
+        return merge_listings(argv, replies, self._ctx.rng)
 
     def _bring_values(self, run: Run, call: Call) -> None:
         """Provide what a command needs in order to run here: stand-ins, or else copies. Raises UnsupportedError."""

@@ -21,9 +21,10 @@ from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.values import Detail, Need, Value, within_limits
 
 GUESSED_CALLS_MAX: Final = 5000
-"""How far a run goes on after its first guess, which may have led it into an endless loop."""
+"""A guess may lead a run into an endless loop. So it makes only this many more calls, or as many as before the guess."""
 GUESSED_STEPS_MAX: Final = 5_000_000
-"""A run of more steps than this ends within a second of its first guess."""
+STEPS_PER_CALL: Final = 2000
+"""It also ends within a second of exceeding the sum of these."""
 STALLS_MAX: Final = 2
 WAITS_MAX: Final = 4
 """Once the commands on a large value have cost this many rounds, it is copied if it fits."""
@@ -41,6 +42,8 @@ class Findings:
     """The keys of the last run. The next attempt locks them in its first round, which cannot deadlock."""
     may_guess: bool = True
     """False once a shard has refused a round, because a wrong guess may have been the cause."""
+    reads_all_keys: bool = False
+    """Whether a script has called a command such as KEYS, for which the next attempt locks all slots of all shards."""
     is_full: bool = False
     """Whether a shard has refused a script's writes for lack of memory."""
 
@@ -57,7 +60,7 @@ class Exploration:
     """What the open rounds of one attempt have shown."""
 
     def __init__(self, findings: Findings) -> None:
-        self.findings = findings
+        self.findings, self.has_all_slots = findings, findings.reads_all_keys
         self.needs: dict[KeyRef, Need] = {}
         """The keys that are locked and have been read."""
         self.values: dict[KeyRef, Value] = {}
@@ -112,8 +115,19 @@ class Run:
     def next_call(self) -> None:
         """Count a command. Raises UnsupportedError to end a run that has guessed enough."""
         self._calls += 1
-        allowed = GUESSED_CALLS_MAX if self._exploration.findings.may_guess else 0
+        allowed = max(GUESSED_CALLS_MAX, self._first_guess) if self._exploration.findings.may_guess else 0
         if self.has_guessed and self._calls > self._first_guess + allowed:
+            raise UnsupportedError("this run has ended")
+
+    def is_lost(self, steps: float) -> bool:
+        """Return whether a script that has taken ``steps`` may be looping on a guess."""
+        return self.has_guessed and steps > GUESSED_STEPS_MAX + STEPS_PER_CALL * self._calls
+
+    def require_all_slots(self) -> None:
+        """Raise UnsupportedError unless all slots are locked. The next attempt then locks them."""
+        if not self._exploration.has_all_slots:
+            self._exploration.findings.reads_all_keys |= not self.has_guessed
+            self._guess()
             raise UnsupportedError("this run has ended")
 
     def is_first_time(self) -> bool:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
-from raftkv.machine.shards.transaction_orders import Part
+from raftkv.machine.shards.transaction_orders import LOCK_ALL, Part
 from raftkv.server.shards.transactions.calls import Call, Resolver
 from raftkv.server.shards.transactions.evaluation import Evaluation, Inputs
 from raftkv.server.shards.transactions.exploration import Exploration, Findings, Run, Tried
@@ -50,7 +50,7 @@ class TransactionPlan:
 
         Raises CommandError if the transaction cannot run across shards.
         """
-        self._transaction, self._machine = transaction, machine
+        self._transaction, self._machine, self._all_shards = transaction, machine, shards
         self._resolver = Resolver(owner, shards)
         self._calls = self._resolver.resolve_all(transaction, machine.keyspace)
         calls = [call for call in self._calls if isinstance(call, Call)]
@@ -99,6 +99,14 @@ class TransactionPlan:
         """Whether the script runs under the rules for full memory, so that the shards must accept its writes."""
         return self._exploration is not None and self._exploration.findings.is_full
 
+    @property
+    def must_restart(self) -> bool:
+        """Whether a script needs all slots, which only the first round of another attempt can lock."""
+        return (
+            self._exploration is not None
+            and self._exploration.findings.reads_all_keys > self._exploration.has_all_slots
+        )
+
     def _at(self, positions: Iterable[int]) -> list[Call]:
         return [call for at in sorted(positions) if isinstance(call := self._calls[at], Call)]
 
@@ -115,8 +123,14 @@ class TransactionPlan:
             check_may_precede(call)
         declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
         needs = {key_ref: Need(*key_ref, Detail.IF_SMALL) for key_ref in declared} | findings.needs
+        if findings.reads_all_keys:  # this round does not check who owns a key, so it reads none
+            self._shards, needs = sorted(self._all_shards), {}
         written = () if self.only_reads else {key for _, key in needs}
         self._plan_first_round(self._at(calls.keys() - self._computed), needs, written)
+        if findings.reads_all_keys:
+            self.parts = {
+                shard: replace(part, commands=[*part.commands, LOCK_ALL]) for shard, part in self.parts.items()
+            }
 
     def _plan_first_round(self, placed: list[Call], needs: dict[KeyRef, Need], written: Collection[bytes]) -> None:
         builder = PartsBuilder(self._transaction.database, self._shards)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import Final, NamedTuple
 
 from raftkv.commands import routing
@@ -9,6 +10,7 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.server.shards.transactions.replies import Merge
+from raftkv.store.slots import SLOTS, key_slot
 
 _MERGES: Final[dict[object, Merge]] = {
     routing.Merge.ALL_SUCCEEDED: Merge.FIRST,
@@ -87,6 +89,22 @@ def merge_values(split: Split, replies: list[Reply]) -> Reply:
         case Merge.STREAMS:
             return NamedPairs(pair for reply in replies if isinstance(reply, list) for pair in reply) or NIL_ARRAY
     return replies[0]
+
+
+def merge_listings(argv: Argv, replies: list[Reply], rng: Random) -> Reply:
+    """Return the reply to KEYS, SCAN, DBSIZE or RANDOMKEY, given those of all shards. Keys are in the order of slots."""
+    if errors := [reply for reply in replies if isinstance(reply, CommandError)]:
+        return errors[0]
+    match argv[0].upper():
+        case b"DBSIZE":
+            return sum(replies)
+        case b"RANDOMKEY":
+            return rng.choice([key for key in replies if key is not None] or [None])
+        case b"SCAN":  # a cursor is a slot, and the page ends where the first shard has stopped
+            end = min(int(cursor) or SLOTS for cursor, _ in replies)
+            keys = (key for _, page in replies for key in page if key_slot(key) < end)
+            return [b"%d" % (end % SLOTS), sorted(keys, key=key_slot)]
+    return sorted((key for reply in replies for key in reply), key=key_slot)
 
 
 def _grouped(words: Argv, step: int, shards: list[int]) -> dict[int, Argv]:

@@ -65,7 +65,7 @@ class PlannedCluster:
                 return self.commit(self.plan, transaction)
 
     def prepare(self, plan, findings, delay_ms):
-        """Run the rounds before the final one. Return False if a refusal calls for an attempt without guesses."""
+        """Run the rounds before the final one. Return False if that takes another attempt."""
         locked, writers = {}, set()
         self.rounds = self.fetched_bytes = 0
         while not plan.is_final:
@@ -84,6 +84,8 @@ class PlannedCluster:
             self.fetched_bytes += sum(len(answer.values) for answer in answers.values())
             self.now_ms = max(self.now_ms, *(answer.outcome.time_ms for answer in answers.values()))
             plan.complete(answers)
+            if plan.must_restart:
+                return False
         if self.rounds:
             assert plan.parts.keys() == locked.keys()
             for shard, part in plan.parts.items():

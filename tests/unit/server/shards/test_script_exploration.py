@@ -1,5 +1,7 @@
 """Scripts use any key, of any size, through the real coordinator. The shards run in memory, on a virtual clock."""
 
+from itertools import pairwise
+
 import pytest
 
 from raftkv.commands.scripts.script_slot import ScriptSlot
@@ -10,6 +12,7 @@ from raftkv.server.shards.tasks import Task
 from raftkv.server.shards.transactions import evaluation
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
 from raftkv.store.slots import key_slot
+from tests.unit.server.shards import harness
 from tests.unit.server.shards.harness import World
 
 START_JOB = """
@@ -162,7 +165,7 @@ def test_a_guess_that_loops_or_fails_does_not_count(world):
     direct(world, "SET", "ready", 1)
     direct(world, "RPUSH", "queue", *BACKLOG)
     assert run(world, ["EVAL", "while not redis.call('GET', 'ready') do end return 1", 1, "other"]) == 1
-    refused = "if not redis.call('LINDEX', 'queue', 0) then redis.call('DBSIZE') end return 1"
+    refused = "if not redis.call('LINDEX', 'queue', 0) then redis.call('FLUSHALL') end return 1"
     assert run(world, ["EVAL", refused, 1, "other"]) == 1
 
 
@@ -219,6 +222,48 @@ def test_full_memory_treats_a_script_as_on_one_node(world):
     assert run(world, ["EVAL", f"redis.call('LPOP', KEYS[1]) return {add}", 1, source, target]) == 1
     assert run(world, ["EVAL", f"#!lua flags=allow-oom\nreturn {add}", 1, source, target]) == 2
     assert direct(world, "RPUSH", target, "y").code == "OOM"
+
+
+def test_a_script_lists_the_keys_of_all_shards_with_its_own_writes(world):
+    for number in range(30):
+        direct(world, "SET", f"old:{number}", 1)
+    text = """
+        redis.call('DEL', 'old:0') redis.call('SET', 'new', 1)
+        local cursor, scanned = 0, {}
+        repeat
+            local page = redis.call('SCAN', cursor, 'COUNT', 3)
+            for _, key in ipairs(page[2]) do scanned[#scanned + 1] = key end
+            cursor = page[1]
+        until cursor == '0'
+        local keys, size, any = redis.call('KEYS', '*'), redis.call('DBSIZE'), redis.call('RANDOMKEY')
+        return {scanned, keys, size, any, redis.call('DEL', unpack(keys)), redis.call('RANDOMKEY')}
+    """
+    scanned, keys, size, any_key, deleted, none = run(world, ["EVAL", text, 1, "other"])
+    assert scanned == keys == sorted([b"new", *(b"old:%d" % number for number in range(1, 30))], key=key_slot)
+    assert (size, any_key in keys, deleted, none) == (30, True, 30, None)
+
+
+def test_listing_keys_is_atomic_with_the_rest_of_the_script(world):
+    text = "return redis.call('SET', 'n:' .. #redis.call('KEYS', 'n:*'), 1, 'NX')"
+    assert finish(world, [start(world, ["EVAL", text, 0], via=at % 3) for at in range(6)]) == [b"OK"] * 6
+
+
+def test_locks_last_through_many_rounds_on_other_shards(world, monkeypatch):
+    monkeypatch.setattr(harness, "DELAY_S", 0.05)
+    first, chain = key_on(world, 0), [key_on(world, 1, f"{at}:") for at in range(60)]
+    for key, following in pairwise([first, *chain]):
+        direct(world, "SET", key, following)
+    text = "local key, last = KEYS[1] while key do key, last = redis.call('GET', key), key end return last"
+    assert run(world, ["EVAL", text, 1, first]) == chain[-1].encode()
+
+
+def test_a_script_from_before_the_first_add_may_still_use_any_slot():
+    world, replies = World(shards=1, spares=1), []
+    call = ["EVAL", "redis.call('INCR', KEYS[1]) return redis.call('INCR', 'b')", 1, "a"]
+    world[0].after_order = lambda _order: world.later(0, lambda: replies.extend(world[0].run(call)))
+    world.add(1)
+    world.finish()
+    assert replies[:2] == [1, 2]
 
 
 def test_a_transaction_gives_its_script_the_earlier_writes(world):

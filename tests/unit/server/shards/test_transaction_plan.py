@@ -241,6 +241,7 @@ def test_a_read_only_script_cannot_write(cluster):
         ("redis.pcall('GET', '{a}x')", "Pass every key in KEYS"),
         ("redis.call('SELECT', 1) redis.pcall('GET', 'a')", "not 'a' in database 1"),
         ("redis.pcall('MOVE', 'a', 1)", "not 'a' in database 1"),
+        ("redis.pcall('DBSIZE')", "on its own"),
         ("redis.pcall('SORT', 'a', 'BY', '{a}*')", "hash tag"),
         ("redis.pcall('SPUBLISH', 'c', 1)", "Use PUBLISH"),
     ],
@@ -251,8 +252,8 @@ def test_beside_an_old_shard_a_script_that_reaches_beyond_its_keys_does_nothing(
     assert PlannedCluster().run(call) == b":1\r\n"
 
 
-@pytest.mark.parametrize("name", ["DBSIZE", "FLUSHALL"])
-def test_a_script_that_calls_a_command_without_keys_does_nothing(cluster, name):
+@pytest.mark.parametrize("name", ["FLUSHDB", "FLUSHALL"])
+def test_a_script_that_flushes_does_nothing(cluster, name):
     assert "on its own" in refusal(cluster, script(f"redis.call('SET', KEYS[2], 1) redis.pcall('{name}')", "a", "b"))
 
 

@@ -90,6 +90,8 @@ class Comparison:
     def script(self):
         calls = [self.call() for _ in range(self.rng.randint(1, 4))]
         calls = [argv for argv in calls if argv[0].upper() not in REFUSED_BESIDE_INDEXES]
+        if self.rng.random() < 0.1:
+            calls.insert(self.rng.randint(0, len(calls)), self.rng.choice(([b"KEYS", b"*s*"], [b"KEYS", b"*"])))
         if self.rng.random() < 0.2:
             steps = self.rng.choices((b"LPOP", b"RPOP", b"GET", b"TYPE", b"LLEN"), k=5)
             return [b"EVAL", FOLLOW, b"0", self.rng.choice((b"list", b"{t}list", b"string")), *steps]
