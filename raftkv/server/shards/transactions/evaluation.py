@@ -3,9 +3,7 @@
 A write whose keys are on one shard is its own effect: the shard has the same values and runs it at the same time, so it
 does the same. Hooks and subscribers then see the usual command, and a large value is not sent back. The effect of any
 other write, and of one that has drawn random numbers, is the new contents of the keys that it has changed.
-
-A command on a value that has no copy goes into its shard's part as it is, and its reply comes from the shard's trial of
-that part (:mod:`.exploration`).
+Commands on values that have no copy are left to :mod:`.remote_values`.
 """
 
 from __future__ import annotations
@@ -22,9 +20,7 @@ from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS
-from raftkv.commands.sorting import SORTS, pattern_keys
 from raftkv.commands.traits import KeyRef, Write
-from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError, RefusedError, ScriptEndError
 from raftkv.machine.effects import Cause
 from raftkv.machine.transactions import discarded
@@ -33,19 +29,16 @@ from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
 from raftkv.server.shards.transactions.exploration import Run
-from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
+from raftkv.server.shards.transactions.gathering import check_computable, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
+from raftkv.server.shards.transactions.remote_values import RemoteValues, reply_to
 from raftkv.server.shards.transactions.replies import Merged, Source, Step
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
-from raftkv.server.shards.transactions.splitting import Split, merge_listings, merge_values
+from raftkv.server.shards.transactions.splitting import Split, merge_values
 from raftkv.server.shards.transactions.values import (
     VALUE_BYTES_MAX,
-    Detail,
-    Need,
     Value,
     load_values,
-    part_query,
-    stand_in,
 )
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.writer import payload
@@ -107,14 +100,18 @@ class Evaluation:
         self, machine: StateMachine, resolver: Resolver, builder: PartsBuilder, inputs: Inputs, run: Run | None
     ) -> None:
         """Without ``run``, all values that the commands may use must be loaded."""
-        self._resolver, self._builder, self._proto, self._run = resolver, builder, inputs.proto, run
+        self._resolver, self._builder, self._proto = resolver, builder, inputs.proto
         self._scratch = _scratch_like(machine.keyspace, inputs.now_ms, inputs.time_us)
-        self._eventual, self._report_denial = machine.shards.directory.eventual, machine.refused
+        self._report_denial = machine.refused
         self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, seed=inputs.seed)
         self._ctx.on_denied = self._on_denied
         self._ctx.publish, self._ctx.watchdog = self._publish, self._watch
         self._time_limit, self._ctx.out_of_memory = machine.local_watchdog, inputs.is_full
         self._ctx.memory = new_budget(Context(machine.keyspace, growth=machine.runner.growth))
+        eventual = machine.shards.directory.eventual
+        self._remote: RemoteValues | None = None
+        if run is not None:
+            self._remote = RemoteValues(self._ctx, resolver, builder, run, eventual, self._charge_command)
         self._changed: dict[KeyRef, None] = {}
         self._declared: Collection[KeyRef] = ()
         """The keys of the running script."""
@@ -131,7 +128,7 @@ class Evaluation:
     def close(self) -> None:
         """Free the values and effects, because this object is part of reference cycles."""
         self._scratch.drop_values()
-        del self._builder, self._run
+        del self._builder, self._remote
 
     def run(self, call: Call) -> Step:
         """Run a command of the transaction, add its effects to the parts, and return its reply.
@@ -143,9 +140,9 @@ class Evaluation:
         if call.is_script:
             reply = self._run_script(call)
         else:
-            if self._run is not None:
-                self._note_keys(self._run, call)
-                self._bring_values(self._run, call)
+            if self._remote is not None:
+                self._remote.note_keys(call)
+                self._remote.bring(call)
             reply, split = self._execute(call)
             if split is not None:
                 step = self._builder.add_split(call.database, split, writes=True, all_or_nothing=True)
@@ -159,23 +156,19 @@ class Evaluation:
         self._charge(len(encoded := encode(reply, self._proto)))
         return Merged(self._effects, writes=True, computed=encoded) if self._effects else encoded
 
-    def can_run(self, call: Call) -> bool:
-        """Return whether a write of the transaction can run here with the values that are here anyway."""
-        assert self._run is not None
-        assert call.command is not None
-        run, used = self._run, used_keys(call, self._scratch)
-        is_plain = call.command.group not in UNLOCKED_GROUPS and not call.command.reads_any_key(call.argv)
-        if is_plain and all(run.is_read(key_ref) and not run.is_remote(key_ref) for key_ref, _ in used):
-            return True
-        run.note_remote_write(used)
-        return False
+    def leaves_to_shard(self, call: Call) -> bool:
+        """Return whether a write that precedes a script runs only on its shard."""
+        return self._remote is None or self._remote.leaves_to_shard(call)
 
     # ------------------------------------------------------------ scripts
     def _run_script(self, call: Call) -> Reply:
         self._declared = {(call.database, key) for key in call.keys}
-        reply = self._reply_to(call.argv)
+        reply = reply_to(self._ctx, call.argv)
         if self._failure is not None:
             raise self._failure
+        if self._remote is not None:
+            self._effects += self._remote.writes
+            self._remote.writes.clear()
         if isinstance(reply, RefusedError):  # the effects of its calls have been collected already
             raise discarded(reply)
         return without_redirect(reply) if isinstance(reply, CommandError) else reply
@@ -184,8 +177,8 @@ class Evaluation:
         """Run a command of a script."""
         try:
             if self._failure is None:
-                if self._run is not None and argv[0].upper().decode("latin-1") in READS_ALL_KEYS:
-                    return self._ask_all_shards(self._run, context.db_index, argv)
+                if self._remote is not None and argv[0].upper().decode("latin-1") in READS_ALL_KEYS:
+                    return self._remote.ask_all_shards(context.db_index, argv)
                 return self._run_for_script(self._resolver.resolve(context.db_index, argv))
         except UnsupportedError as error:
             self._failure = error.with_traceback(None)
@@ -198,35 +191,34 @@ class Evaluation:
         is_late = None if self._time_limit is None else self._time_limit()
 
         def must_stop(steps: float) -> bool:
-            is_lost = self._run is not None and self._run.is_lost(steps)
+            is_lost = self._remote is not None and self._remote.run.is_lost(steps)
             return is_lost or self._failure is not None or (is_late is not None and is_late(steps))
 
         return must_stop
 
     def _run_for_script(self, call: Call) -> Reply:
         assert call.command is not None
-        run = self._run
+        remote = self._remote
         if not call.keys and call.command.key_finder is None and call.command.name != "HELP":
             raise UnsupportedError(
                 f"a script that runs across shards cannot call {call.command.full_name}, which names no key; nothing "
                 "was done. Send the command on its own"
             )
-        if run is None:
+        if remote is None:
             self._check_declared(call)
         else:
-            self._note_keys(run, call)
-            if call.split is not None and self._needs_shard(run, call):
+            remote.note_keys(call)
+            if call.split is not None and remote.needs_shard(call):
                 if len(call.split.pieces) == 1:
-                    return self._ask_shard(run, call)
+                    return remote.ask_shard(call.database, call.argv)
                 return merge_values(call.split, [self.call(self._ctx, piece) for _, piece in call.split.pieces])
-            self._bring_values(run, call)
+            remote.bring(call)
         reply, split = self._execute(call)
         if split is None or not (self._changed or call.spans_shards):
             return reply
         is_pop = call.spans_shards and SHORTCUTS[call.command.name].shards_reply
-        if run is not None and is_pop and any(run.is_remote((call.database, key)) for key in call.keys):
-            pieces = (self._resolver.resolve(call.database, piece) for _, piece in split.pieces)
-            return merge_values(split, [self._ask_shard(run, piece) for piece in pieces])  # stand-ins lack the elements
+        if remote is not None and is_pop and remote.has_any(call):  # stand-ins lack the elements
+            return merge_values(split, [remote.ask_shard(call.database, piece) for _, piece in split.pieces])
         for shard, piece in split.pieces:
             self._add_effect(shard, call.database, piece, None if split is call.split else Cause(call.argv[0]))
         return reply
@@ -243,9 +235,9 @@ class Evaluation:
 
     def _publish(self, name: bytes, channel: bytes, message: bytes) -> None:
         try:
-            if self._run is not None and name != b"PUBLISH":  # locking the channel brings its shard in
-                self._run.next_call()
-                self._run.use((self._ctx.db_index, channel))
+            if self._remote is not None and name != b"PUBLISH":  # locking the channel brings its shard in
+                self._remote.run.next_call()
+                self._remote.run.use((self._ctx.db_index, channel))
             shard = self._builder.highest_shard if name == b"PUBLISH" else self._resolver.shard_of(channel)
             if not self._builder.has_part(shard):
                 raise UnsupportedError(
@@ -258,100 +250,10 @@ class Evaluation:
             raise
 
     def _on_denied(self, *refusal: Any) -> None:
-        if self._report_denial is not None and (self._run is None or self._run.is_first_time()):
+        if self._report_denial is not None and (self._remote is None or self._remote.run.is_first_time()):
             self._report_denial(*refusal)
 
-    # ------------------------------------------------------------ values that are not here
-    def _note_keys(self, run: Run, call: Call) -> None:
-        run.next_call()
-        for key_ref, _ in used_keys(call, self._scratch):
-            self._check_database(key_ref[0])
-            run.use(key_ref)
-
-    def _check_database(self, number: int) -> None:
-        if number in self._eventual:
-            raise UnsupportedError(
-                "an eventual database cannot be used together with a linearizable one; nothing was done"
-            )
-
-    def _needs_shard(self, run: Run, call: Call) -> bool:
-        assert call.command is not None
-        if call.command.group in UNLOCKED_GROUPS:
-            return not call.command.write
-        if call.command.reads_any_key(call.argv):
-            return False
-        if not any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch)):
-            return False
-        if call.command.name in SORTS and b"BY" in map(bytes.upper, call.argv[2:]):  # only a script's SORT orders a set
-            return bool(self._ask_shard(run, self._resolver.resolve(call.database, [b"TYPE", call.keys[0]])) != "set")
-        return True
-
-    def _ask_shard(self, run: Run, call: Call) -> Reply:
-        """Add a command to its shard's part, and return the reply that it has there."""
-        assert call.command is not None
-        shard, used = call.shards[0], used_keys(call, self._scratch)
-        self._add_effect(shard, call.database, call.argv)
-        packed = run.reply_to_last(shard, self._builder.commands_of(shard), [key_ref for key_ref, _ in used])
-        if call.command.write:
-            run.note_remote_write(used)
-        if packed is not None:
-            reply = unpack_reply(packed)
-        else:  # as if the value were empty
-            reply = None if call.command.group in UNLOCKED_GROUPS else self._reply_to(call.argv)
-        if not call.command.write or isinstance(reply, CommandError):
-            self._effects.pop()  # its error is the script's to handle
-        return reply
-
-    def _ask_all_shards(self, run: Run, database: int, argv: Argv) -> Reply:
-        """Run a command such as KEYS at this point of every shard's part, and merge the replies."""
-        run.next_call()
-        self._check_database(database)
-        run.require_all_slots()
-        found = []
-        for shard in self._builder.shards:
-            self._add_effect(shard, database, argv)
-            self._effects.pop()
-            found.append(run.reply_to_last(shard, self._builder.commands_of(shard), ()))
-        if len(replies := [unpack_reply(packed) for packed in found if packed is not None]) < len(found):
-            raise UnsupportedError("this run has ended")
-        return merge_listings(argv, replies, self._ctx.rng)
-
-    def _bring_values(self, run: Run, call: Call) -> None:
-        """Provide what a command needs in order to run here: stand-ins, or else copies. Raises UnsupportedError."""
-        assert call.command is not None
-        ctx, is_sort = self._ctx, call.command.name in SORTS
-        if not is_sort:
-            check_computable(call)
-        if any(run.is_remote(key_ref) for key_ref, _ in used_keys(call, self._scratch)):
-            needs = {ref: need for ref, need in needs_of(call, self._scratch).items() if run.is_remote(ref)}
-            run.require_whole([ref for ref, need in needs.items() if need.detail is Detail.WHOLE])
-            for need in needs.values():
-                self._create_stand_in(run, need)
-            ctx.db_index = call.database
-        if is_sort:
-            formed = [(call.database, key) for key in pattern_keys(ctx, call.argv)]
-            for key_ref in formed:
-                run.use(key_ref)
-            run.require_whole(formed)
-
-    def _create_stand_in(self, run: Run, need: Need) -> None:
-        def ask(argv: Argv) -> Reply:
-            return self._ask_shard(run, self._resolver.resolve(need.database, argv))
-
-        self._ctx.db_index = need.database
-        type_name = ask([b"TYPE", need.key])
-        part = None if (query := part_query(need)) is None else ask(query)
-        self._reply_to([b"DEL", need.key])
-        if type_name != "none":
-            self._reply_to(stand_in(need, type_name, part))
-
     # ------------------------------------------------------------ effects
-    def _reply_to(self, argv: Argv) -> Reply:
-        try:
-            return lookup(argv).function(self._ctx, argv)
-        except CommandError as error:
-            return error.with_traceback(None)
-
     def _execute(self, call: Call) -> tuple[Reply, Split | None]:
         """Run a command that is no script. Return its reply, and the commands that repeat it on the shards.
 
@@ -363,7 +265,7 @@ class Evaluation:
             if (db := self._scratch[database]).on_change is None:
                 db.on_change = partial(self._note_change, database)
         draws = self._ctx.draws
-        reply = self._reply_to(call.argv)
+        reply = reply_to(self._ctx, call.argv)
         if isinstance(reply, RefusedError) and not self._ctx.in_script:
             raise discarded(reply)
         if not call.command.write:
@@ -413,10 +315,13 @@ class Evaluation:
         return argv
 
     def _add_effect(self, shard: int, database: int, argv: Argv, cause: Cause | None = None) -> None:
-        self._charge(_COMMAND_BYTES + sum(map(len, argv)))
+        self._charge_command(argv)
         self._effects.append(self._builder.add(shard, database, argv, all_or_nothing=True))
         if cause is not None:
             self._builder.set_cause(self._effects[-1], cause)
+
+    def _charge_command(self, argv: Argv) -> None:
+        self._charge(_COMMAND_BYTES + sum(map(len, argv)))
 
     def _charge(self, size: int) -> None:
         self.result_bytes += size

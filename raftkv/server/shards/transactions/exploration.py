@@ -32,6 +32,13 @@ _AHEAD_BYTES_MAX: Final = 1024 * 1024
 _COMMAND_BYTES: Final = 100
 
 
+class RunEndedError(UnsupportedError):
+    """Ends a run that has guessed, and so is followed by another. No client sees it."""
+
+    def __init__(self) -> None:
+        super().__init__("this run has ended")
+
+
 @dataclass(slots=True)
 class Findings:
     """What the attempts at one transaction pass on to each other."""
@@ -113,22 +120,22 @@ class Run:
         return self._first_guess > 0
 
     def next_call(self) -> None:
-        """Count a command. Raises UnsupportedError to end a run that has guessed enough."""
+        """Count a command. Raises RunEndedError if the run has guessed enough."""
         self._calls += 1
         allowed = max(GUESSED_CALLS_MAX, self._first_guess) if self._exploration.findings.may_guess else 0
         if self.has_guessed and self._calls > self._first_guess + allowed:
-            raise UnsupportedError("this run has ended")
+            raise RunEndedError
 
     def is_lost(self, steps: float) -> bool:
         """Return whether a script that has taken ``steps`` may be looping on a guess."""
         return self.has_guessed and steps > GUESSED_STEPS_MAX + STEPS_PER_CALL * self._calls
 
     def require_all_slots(self) -> None:
-        """Raise UnsupportedError unless all slots are locked. The next attempt then locks them."""
+        """Raise RunEndedError unless all slots are locked. The next attempt then locks them."""
         if not self._exploration.has_all_slots:
             self._exploration.findings.reads_all_keys |= not self.has_guessed
             self._guess()
-            raise UnsupportedError("this run has ended")
+            raise RunEndedError
 
     def is_first_time(self) -> bool:
         """Return whether to report a denied command: it is no guess, and no earlier run has come this far."""

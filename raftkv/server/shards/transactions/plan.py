@@ -198,17 +198,15 @@ class TransactionPlan:
         self.parts, self.queries, self.is_final = builder.parts(), {}, True
 
     def _evaluate(self, builder: PartsBuilder, values: Mapping[KeyRef, Value], run: Run | None) -> None:
-        inputs, last = (
-            Inputs(self.at_ms, self._time_us, self._seed, self._transaction.proto, self.is_despite_oom),
-            max(self._computed, default=0),
-        )
+        inputs = Inputs(self.at_ms, self._time_us, self._seed, self._transaction.proto, self.is_despite_oom)
+        last = max(self._computed, default=0)
         with closing(Evaluation(self._machine, self._resolver, builder, inputs, run)) as evaluation:
             evaluation.load(values.values())
 
             def step(at: int, call: Call | bytes) -> Step:
                 if isinstance(call, Call) and call.command is not None:
-                    is_earlier_write = run is not None and at < last and call.command.write and bool(call.keys)
-                    if at in self._computed or (is_earlier_write and evaluation.can_run(call)):
+                    is_earlier_write = at < last and call.command.write and bool(call.keys)
+                    if at in self._computed or (is_earlier_write and not evaluation.leaves_to_shard(call)):
                         return evaluation.run(call)
                 return _place(builder, call)
 
