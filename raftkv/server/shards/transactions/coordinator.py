@@ -103,6 +103,10 @@ class _UnreadError(_RetryError):
     """A part cannot be read outside the log, so the next attempt has all parts measured in the log."""
 
 
+class _RestartError(_RetryError):
+    """The attempt has found that a script must run in another way. Each way is taken only once."""
+
+
 class _ChangedError(RaftKVError):
     """A watched key has changed, or has left the shard that was watching it."""
 
@@ -247,6 +251,8 @@ class TransactionCoordinator:
                 is_cramped = True
             except _UnreadError:
                 may_read = False
+            except _RestartError:
+                timeouts.deadline += clock.monotonic() - attempt.began
             except _RetryError as error:
                 retries.deadline = timeouts.deadline
                 if retries.left_s() <= 0:
@@ -373,7 +379,7 @@ class TransactionCoordinator:
             if plan.is_final:
                 return
             if plan.must_restart:
-                raise _RetryError(_BUSY)
+                raise _RestartError("")
             if clock.monotonic() > attempt.began + (
                 attempt.transaction.script_limit_s or attempt.transaction.timeout_s
             ):
@@ -388,7 +394,7 @@ class TransactionCoordinator:
                 if error.code in _TRANSIENT or not attempt.findings.may_guess:
                     raise
                 attempt.findings.may_guess = False
-                raise _RetryError(_BUSY) from None
+                raise _RestartError("") from None
 
     async def _refuse(self, attempt: _Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""

@@ -253,8 +253,9 @@ def test_locks_last_through_many_rounds_on_other_shards(world, monkeypatch):
     first, chain = key_on(world, 0), [key_on(world, 1, f"{at}:") for at in range(60)]
     for key, following in pairwise([first, *chain]):
         direct(world, "SET", key, following)
-    text = "local key, last = KEYS[1] while key do key, last = redis.call('GET', key), key end return last"
-    assert run(world, ["EVAL", text, 1, first]) == chain[-1].encode()
+    text = "local key, last = KEYS[1] while key do key, last = redis.call('GET', key), key end"
+    text += " return redis.call('KEYS', last)"  # which begins another attempt, after the request's timeout
+    assert run(world, ["EVAL", text, 1, first], timeout_s=2) == []
 
 
 def test_a_script_from_before_the_first_add_may_still_use_any_slot():
