@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -49,16 +50,24 @@ def environment(major: int) -> Path:
     return home / "bin"
 
 
-def redis_py_source() -> Path:
-    """Return the unpacked source distribution of the installed redis-py, which holds its test suite."""
-    release = metadata.version("redis")
-    home = BUILD / "sources" / f"redis-{release}"
+def source_distribution(package: str, release: str) -> Path:
+    """Return the unpacked source distribution of a package, which holds its test suite."""
+    home = BUILD / "sources" / f"{package.replace('-', '_')}-{release}"
     with _install_lock():
         if not home.exists():
-            options = "--no-deps", "--no-binary", "redis", "--dest", home.parent
-            _run(sys.executable, "-m", "pip", "download", *options, f"redis=={release}")
-            _run("tar", "-xzf", f"{home}.tar.gz", "-C", home.parent)
+            options = "--no-deps", "--no-binary", package, "--dest", home.parent
+            _run(sys.executable, "-m", "pip", "download", *options, f"{package}=={release}")
+            _run("tar", "-xzf", f"{home}.tar.gz", "--no-same-owner", "-C", home.parent)
     return home
+
+
+def redis_py_source() -> Path:
+    return source_distribution("redis", metadata.version("redis"))
+
+
+def pinned(major: int) -> dict[str, str]:
+    """Return the release of each package in the virtualenv with that major version of redis-py."""
+    return dict(re.findall(r"^(\S+)==(\S+)", (PINS / f"redis-{major}.txt").read_text(), re.MULTILINE))
 
 
 @cache

@@ -23,7 +23,8 @@ def test_python_package_versions():
     pinned = set()
     for path in PINS.glob("*.in"):
         versions = dict(re.findall(r"^(\S+)==(\S+)", path.with_suffix(".txt").read_text(), re.MULTILINE))
-        for wanted in map(Requirement, path.read_text().splitlines()):
+        tested, _, _tools = path.read_text().partition("#")
+        for wanted in map(Requirement, tested.splitlines()):
             assert versions[wanted.name] in wanted.specifier, "run `make lock UPGRADE=`"
             pinned.add((wanted.name, versions[wanted.name]))
     assert _documented("PyPI") == pinned
@@ -47,6 +48,7 @@ def test_debian_package_versions():
         "golang-gopkg-redis.v5-dev",
         "node-redis",
         "ruby-redis",
+        "ruby-sidekiq",
         "php-redis",
         "prometheus-redis-exporter",
     ]
