@@ -31,6 +31,7 @@ if [ "${1:-}" = --frameworks ]; then
   [ -d /usr/share/nodejs/redis ] || missing="$missing node-redis"
   [ -e /usr/include/hiredis/hiredis.h ] || missing="$missing libhiredis-dev"
   ruby -e 'require "redis"' 2>/dev/null || missing="$missing ruby ruby-redis"
+  ruby -e 'require "sidekiq"' 2>/dev/null || missing="$missing ruby-sidekiq"
   php --ri redis >/dev/null 2>&1 || missing="$missing php-cli php-redis"
 fi
 for pair in $wanted; do

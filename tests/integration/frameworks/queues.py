@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NamedTuple
 
 from chaos.cluster import wait_until
@@ -15,9 +16,10 @@ RESULTS_WITHIN_S = 240
 
 
 class Framework(NamedTuple):
-    major: int
-    """The major version of redis-py."""
+    major: int | None
+    """The major version of redis-py, or None for a framework in Ruby."""
     worker: str
+    """The command of a worker, which is given its ``number`` and the path of the ``program``."""
     drops: int = 0
     """Number of jobs or results that a worker loses when a command fails, because it holds the only copy.
 
@@ -33,11 +35,22 @@ RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 FRAMEWORKS = {
     "rq": Framework(8, f"rq worker --config with_rq --with-scheduler {RQ_SOONER}"),
     "celery": Framework(
-        6, "celery -A with_celery worker --concurrency 1 -n worker{}@test", drops=1, clock="celery -A with_celery beat"
+        6,
+        "celery -A with_celery worker --concurrency 1 -n worker{number}@test",
+        drops=1,
+        clock="celery -A with_celery beat",
     ),
     "huey": Framework(8, "huey_consumer with_huey.huey", drops=1),
     "arq": Framework(5, "arq with_arq.WorkerSettings"),
+    "bullmq": Framework(8, "python {program} work"),
+    "sidekiq": Framework(None, "sidekiq --require {program} --concurrency 1"),
 }
+
+
+def producer(name: str) -> tuple[str | Path, ...]:
+    """Install a framework, and return the command line of its producer, which ends with the program's path."""
+    major = FRAMEWORKS[name].major
+    return command(f"with_{name}.py", major) if major else command(f"with_{name}.rb")
 
 
 class Queue:
@@ -48,12 +61,14 @@ class Queue:
         self.hold = site.directory / "hold"
         """A file that blocks all jobs from finishing while it exists."""
         self.restarts = 0
-        self.producer = Program(site, *command(f"with_{name}.py", self.framework.major))
-        self._workers = [self._start(self.framework.worker.format(number)) for number in range(WORKERS)]
+        words = producer(name)
+        self.producer = Program(site, *words)
+        self._workers = [self._start(self.framework.worker, number=each, program=words[-1]) for each in range(WORKERS)]
 
-    def _start(self, line: str):
-        program, *words = line.split()
-        return self.site.start(environment(self.framework.major) / program, *words)
+    def _start(self, line: str, **fields: object):
+        program, *words = (word.format(**fields) for word in line.split())
+        major = self.framework.major
+        return self.site.start(environment(major) / program if major else program, *words)
 
     def start_clock(self) -> None:
         self._start(self.framework.clock)

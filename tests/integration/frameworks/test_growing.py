@@ -1,4 +1,4 @@
-"""Celery, RQ and Django's cache run unmodified on the proxy port, while one shard grows to three and leaders are killed."""
+"""Task queues and Django's cache run unmodified on the proxy port, while one shard grows to three and leaders are killed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from tests.integration.frameworks.driving import AppHost, Program
 from tests.integration.frameworks.installing import command
-from tests.integration.frameworks.queues import Queue
+from tests.integration.frameworks.queues import FRAMEWORKS, Queue, producer
 
 pytestmark = pytest.mark.soak
 
@@ -36,13 +36,13 @@ def kill_leader(shard: Cluster, *, spared: int | None = None) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", ["celery", "rq", "django"])
+@pytest.mark.parametrize("name", ["celery", "rq", "bullmq", "sidekiq", "django"])
 def test_an_application_notices_nothing(name, make_sharded, tmp_path):
-    words = command("with_django.py") if name == "django" else None
+    words = producer(name) if name in FRAMEWORKS else command("with_django.py")
     sharded = make_sharded(1, nodes=3, spares=SHARDS - 1, proxy=True)
     with ExitStack() as stack:
         site = stack.enter_context(closing(AppHost(sharded[0], "proxy", tmp_path, sharded.proxy_ports[0][NODE])))
-        queue = None if words else Queue(site, name)
+        queue = Queue(site, name) if name in FRAMEWORKS else None
         program = queue.producer if queue else Program(site, *words)
         if queue:
             stack.callback(queue.hold.unlink, missing_ok=True)  # RQ runs a job in a process group of its own

@@ -14,7 +14,7 @@ from tests.integration.frameworks.queues import FRAMEWORKS, RQ_LOCKS, WORKERS, Q
 pytestmark = pytest.mark.soak
 
 
-@pytest.fixture(params=list(FRAMEWORKS))
+@pytest.fixture(params=["rq", "celery", "huey", "arq"])
 def name(request):
     environment(FRAMEWORKS[request.param].major)
     return request.param
