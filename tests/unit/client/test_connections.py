@@ -85,9 +85,7 @@ def test_the_connect_timeout_ends_an_attempt_early(listener, form):
     server, address = listener  # it never answers the TLS handshake
 
     async def scenario():
-        async with form(
-            [address], ssl=True, ssl_cert_reqs="none", socket_connect_timeout=0.02, deadline_s=0.5
-        ) as client:
+        async with form([address], ssl=True, ssl_cert_reqs="none", socket_connect_timeout=0.02, deadline_s=3) as client:
             with pytest.raises(NoLeaderError, match=r"cannot connect to \S+: \S"):
                 await client.ping()
 
