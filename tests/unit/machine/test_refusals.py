@@ -88,8 +88,15 @@ def test_the_error_of_a_script_itself_keeps_its_transaction(ending):
 
 
 def test_a_script_that_only_reads_can_catch_a_limit():
+    (caught,) = ShardMachine(0).run("""EVAL_RO "return redis.pcall('FT.SEARCH', 'index', '*').err" 1 jobs""")
+    assert b"needs every shard" in caught
+
+
+@pytest.mark.parametrize(("version", "reply"), [(V10, 7), (LATEST, "ERR")])
+def test_a_script_that_only_reads_cannot_take_a_key_of_another_slot_for_missing(version, reply):
     shard = ShardMachine(0)
-    assert shard.run("""EVAL_RO "redis.pcall('GET', 'elsewhere') return 7" 1 jobs""") == [7]
+    shard.version = version
+    assert shard.run("""EVAL_RO "redis.pcall('GET', 'elsewhere') return 7" 1 jobs""") == [reply]
 
 
 def test_on_a_full_disk_the_hook_of_a_deletion_can_write():
