@@ -50,7 +50,7 @@ class Router:
         self.node = node
         self.pool = Pool(node, serve)
         self.collected = CollectedReplies(node)
-        self.scripts = SharedScripts(node)
+        self.scripts = SharedScripts(node, self.spawn)
         self.sessions = Sessions(node, self._do_upkeep, self.spawn)
         self.owners = array("H")
         """The presumed owner of each slot. It is empty until the cluster is sharded."""

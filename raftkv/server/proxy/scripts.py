@@ -6,10 +6,11 @@ would let the rest of its pipeline overtake it.
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv
@@ -19,6 +20,8 @@ from raftkv.errors import RaftKVError
 from raftkv.server.connections import ConnectionHost
 from raftkv.store.library import TRANSIENT_MAX
 
+EVAL_WAIT_S: Final = 0.25
+"""How long an EVAL waits until its script is cached. It does not need that, and a shard may be down."""
 _BY_DIGEST: Final = frozenset({b"EVALSHA", b"EVALSHA_RO"})
 _DIGEST_LENGTH: Final = 40
 _DIGEST_HEAD: Final = b"\n$40\r\n"
@@ -28,8 +31,8 @@ _CALLED_DIGEST: Final = re.compile(rb"\nEVALSHA(?:_RO)?\r\n\$40\r\n([0-9a-f]{40}
 class SharedScripts:
     """Remembers the scripts that this node has copied. A shard that was down then, or has evicted one, says NOSCRIPT."""
 
-    def __init__(self, node: ConnectionHost) -> None:
-        self._node = node
+    def __init__(self, node: ConnectionHost, spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]) -> None:
+        self._node, self._spawn = node, spawn
         self._shared: set[bytes] = set()
         self._valid_for: object = None
 
@@ -55,11 +58,19 @@ class SharedScripts:
         """
         calls = [argv for argv in map(unwrap_script, commands) if len(argv) > 1]
         called = [argv[1].lower() for argv in calls if argv[0].upper() in _BY_DIGEST]
-        called += [digest_of(argv[1]) for argv in calls if is_coordinated and argv[0].upper() == b"EVAL"]
-        if digests := [digest for digest in called if not self.is_shared(digest)]:
-            texts = {digest_of(argv[1]): argv[1] for argv in calls if argv[0].upper() == b"EVAL"}
-            with suppress(RaftKVError):  # the command's own shard has the last word
-                await self.find(digests, texts)
+        needed = [digest for digest in called if not self.is_shared(digest)]
+        if not (needed or is_coordinated):
+            return
+        texts = {digest_of(argv[1]): argv[1] for argv in calls if argv[0].upper() == b"EVAL"}
+        sent = [digest for digest in texts if is_coordinated and not self.is_shared(digest)]
+        if needed:
+            await self._copy(needed + sent, texts)
+        elif sent:
+            await asyncio.wait([self._spawn(self._copy(sent, texts))], timeout=EVAL_WAIT_S)
+
+    async def _copy(self, digests: list[bytes], texts: dict[bytes, bytes]) -> None:
+        with suppress(RaftKVError):  # the command's own shard has the last word
+            await self.find(digests, texts)
 
     async def find(self, digests: list[bytes], texts: dict[bytes, bytes]) -> set[bytes]:
         """Return the digests that any shard or ``texts`` has, after copying their scripts. Raises RaftKVError."""

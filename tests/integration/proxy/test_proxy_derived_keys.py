@@ -7,6 +7,7 @@ from hashlib import sha1
 import pytest
 import redis
 
+from chaos.cluster import wait_until
 from raftkv.client import RaftKV
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX
 from tests.unit.hooks.hook_node import FUNCTIONS, library
@@ -80,7 +81,9 @@ def test_sort_reads_keys_of_all_shards(db):
 def test_eval_caches_a_script_that_its_coordinator_runs(proxy, other, keys):
     text = f"{NEXT_ID} -- {keys}"
     assert proxy.request("EVAL", text, 2, *keys, "log") == 1
-    assert other.request("EVALSHA", sha1(text.encode()).hexdigest(), 2, *keys, "log") == 2
+    digest = sha1(text.encode()).hexdigest()
+    wait_until(lambda: other.request("SCRIPT", "EXISTS", digest) == [1], "the script is cached")
+    assert other.request("EVALSHA", digest, 2, *keys, "log") == 2
 
 
 def test_derived_keys_are_checked_against_the_users_permissions_and_logged_once(proxy, other, keys):

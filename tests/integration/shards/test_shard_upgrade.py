@@ -14,7 +14,7 @@ from raftkv.client import RaftKV
 from tests.integration.conftest import wait_for_version
 from tests.integration.consensus.test_previous_release import LIBRARY, held_back, save
 from tests.integration.consensus.test_upgrades import lead, version
-from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT, SUPPORTS
+from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT, PREVIOUS, SUPPORTS
 from tests.integration.shards.test_shard_backup import run
 
 OLD_CLIENT = """
@@ -67,6 +67,24 @@ def test_schemas_users_and_backups_reach_a_shard_that_is_not_upgraded_yet(make_s
         releases.restart(old, 0, CURRENT)
         wait_for_version(old)
         wait_until(lambda: home.call(*only_version_9).startswith("ERR"), "the rules of version 10")
+
+
+def test_scripts_keep_to_their_declared_keys_until_every_shard_is_upgraded(make_sharded, releases):
+    sharded = make_sharded(shards=1, proxy=True, fsync="no")
+    old = releases.found(sharded.prepare(), PREVIOUS)
+    wait_for_version(sharded[0])
+    wait_until(lambda: version(old, 0) == SUPPORTS[PREVIOUS], "the release's version")
+    sharded.add(1)
+    a, b = sharded.key_in(0), sharded.key_in(1)
+    text = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
+    with sharded.connect_proxy() as proxy:
+        assert proxy.request("EVAL", text, 2, a, b, b) == 1
+        assert "rolled back" in proxy.call("EVAL", text, 1, a, b)
+        assert "upgrade all shards" in proxy.call("EVAL", text, 2, a, b, "third")
+        assert proxy.request("MGET", a, b) == [b"1", b"1"]
+        releases.restart(old, 0, CURRENT)
+        wait_for_version(old)
+        assert proxy.request("EVAL", text, 1, a, b) == 2
 
 
 def test_a_leader_whose_proxy_was_used_stops_without_an_internal_error(make_sharded):

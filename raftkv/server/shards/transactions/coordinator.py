@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -42,10 +43,12 @@ from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.routing.retries import Retries
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.gossip import Gossip
+from raftkv.server.shards.messages import DESCRIBE
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
 from raftkv.server.shards.tasks import Task, gather
 from raftkv.server.shards.transactions.allowances import Allowance, Allowances
+from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
 from raftkv.server.shards.transactions.exploration import Findings
 from raftkv.server.shards.transactions.messages import (
@@ -261,7 +264,7 @@ class TransactionCoordinator:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
-                if _may_run_here(transaction, error, findings):
+                if _may_run_here(transaction, error, findings) or await self._was_wrong_about_versions(error):
                     continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 if transaction.session is None and transaction.once is None:
@@ -321,9 +324,24 @@ class TransactionCoordinator:
         owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
         home = watches[-1].shard if watches else self._replica.state.number or 0
         shards = [shard.number for shard in self._view.directory.live_shards]
-        is_old = any(version and version not in OPEN_ROUNDS for version in map(self._view.cluster_version, shards))
-        findings, seed = None if is_old else attempt.findings, xxh3_64_intdigest(encode_msgpack(attempt.id))
+        findings, seed = None if self._old_shards() else attempt.findings, xxh3_64_intdigest(encode_msgpack(attempt.id))
         return TransactionPlan(transaction, owner, shards, home, self._replica.machine, findings, seed)
+
+    def _old_shards(self) -> list[int]:
+        """Return the shards that know no open rounds. An old release reports a leader, but no version."""
+        view = self._view
+        numbers = (item.number for item in view.directory.live_shards)
+        others = (view.shard(number) for number in numbers if view.cluster_version(number) not in OPEN_ROUNDS)
+        return [item.number for item in others if item and (item.leader or view.cluster_version(item.number))]
+
+    async def _was_wrong_about_versions(self, refusal: RaftKVError) -> bool:
+        """Ask the shards that count as old, if that has caused a refusal. A node that has just started may not know."""
+        if not (isinstance(refusal, UnsupportedError) or refusal.message.endswith(NEEDS_OTHER_SLOTS)):
+            return False
+        for shard in (old := self._old_shards()):
+            with suppress(RaftKVError):
+                self._view.learn_status((await self._rpc.request(shard, DESCRIBE, None, CALL_S)).report.status)
+        return bool(old) and not self._old_shards()
 
     def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
         """Return the shard that knows the client's request, if it has one."""
