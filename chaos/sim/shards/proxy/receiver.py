@@ -43,9 +43,11 @@ class Receiver(Connection, asyncio.Protocol):
     def connection_lost(self, _exc: Exception | None) -> None:
         self.node.later(0.0, self._heartbeats.unwatch, self._run_id, self._withdraw)
         self.node.later(0.0, self.close)
-        self.node.later(
-            0.0, self._pool.missing_receipts.on_closed, self._proxy, self.node.server.blocked_clients, self._id
-        )
+        self.node.later(0.0, self._note_missing_receipt)
+
+    def _note_missing_receipt(self) -> None:
+        if self._has_blocked:  # a profile without blocking commands has no server layer
+            self._pool.missing_receipts.on_closed(self._proxy, self.node.server.blocked_clients, self._id)
 
     def data_received(self, data: bytes) -> None:
         if data == context.RECEIPT:
