@@ -218,6 +218,7 @@ class Evaluation:
             return reply
         is_pop = call.spans_shards and SHORTCUTS[call.command.name].shards_reply
         if remote is not None and is_pop and remote.has_any(call):  # stand-ins lack the elements
+            remote.run.note_remote_write(used_keys(call, self._scratch))  # copying the large keys would let it run here
             return merge_values(split, [remote.ask_shard(call.database, piece) for _, piece in split.pieces])
         for shard, piece in split.pieces:
             self._add_effect(shard, call.database, piece, None if split is call.split else Cause(call.argv[0]))

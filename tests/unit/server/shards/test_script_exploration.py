@@ -119,6 +119,15 @@ def test_a_command_across_shards_sees_the_scripts_writes_to_a_large_value(world)
     assert run(world, ["EVAL", "return redis.call('UNLINK', unpack(ARGV))", 0, source, target]) == 2
 
 
+def test_a_small_value_that_was_popped_beside_a_large_one_can_still_be_renamed(world):
+    small, large, target = key_on(world, 0), key_on(world, 1), key_on(world, 2)
+    direct(world, "RPUSH", small, 1, 2)
+    direct(world, "RPUSH", large, *BACKLOG[: 2 * SMALL_ELEMENTS_MAX])
+    text = "redis.call('LMPOP', 2, ARGV[1], ARGV[2], 'LEFT') return redis.call('RENAME', ARGV[1], ARGV[3])"
+    assert run(world, ["EVAL", text, 0, small, large, target]) == b"OK"
+    assert direct(world, "LRANGE", target, 0, -1) == [b"2"]
+
+
 def test_a_random_pop_of_a_large_set_commits_the_member_that_the_script_saw(world):
     direct(world, "SADD", "pool", *BACKLOG)
     text = "local id = redis.call('SPOP', 'pool') redis.call('SET', 'taken:' .. id, 1) return id"
