@@ -137,7 +137,7 @@ class ScriptSlot:
 @versioned
 def _is_still_whole(keyspace: Keyspace, slots: set[int], _version: int) -> bool:
     """Allow any free slot until the only shard gives up its first. As with commands in several slots, scripts that were
-    sent while the cluster was unsharded are still arriving then, and nobody would run them again.
+    sent while the cluster was unsharded are still arriving then, and the proxy does not retry them.
     """
     states = keyspace.slot_states
     assert states is not None

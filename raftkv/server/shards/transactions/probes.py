@@ -35,7 +35,7 @@ from raftkv.store.keyspace import type_name
 from raftkv.store.slots import FOREIGN, FROZEN, key_slot
 
 MARK_S: Final = 3.0
-"""A leader drops the mark of a key that nobody has asked about for this long."""
+"""A leader drops the mark of a key that has not been probed for this long."""
 QUESTIONS_MAX: Final = 256
 """How many questions share a call."""
 
