@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
+from raftkv.commands.effects import Effect
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command, lookup
 from raftkv.commands.traits import ExecutedCommand, Growth
@@ -143,9 +144,12 @@ def restore(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_int(argv[2])
     if at_ms < 0:
         raise CommandError("Invalid TTL value, must be >= 0")
-    if not payloads.has_valid_footer(payload, newer=True):
+    if type(argv) is Effect and argv.value is not None:
+        value = argv.value()
+    elif payloads.has_valid_footer(payload, newer=True):
+        value = _decode(ctx, payload)
+    else:
         raise CommandError("DUMP payload version or checksum are wrong")
-    value = _decode(ctx, payload)
     value_type = value_type_of(value)
     if ctx.db.eventual and value_type.eventual_refusal is not None:
         raise value_type.eventual_error(ctx.db_index, restore=True)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Container
+from contextlib import suppress
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
@@ -60,6 +62,13 @@ class FailureLog:
         ctx.keyspace.on_rollback(self._remove_latest, self.latest[0] if len(self.latest) == FAILURES_MAX else None)
         self.latest.append(Failure(hook_id, ctx.index, ctx.now_ms, _shortened(key), words, text))
         self.counts[hook_id] += 1
+
+    def adopt(self, ctx: Context, packed: bytes) -> None:
+        """Add the failures that a coordinator has packed, as those of this log entry. It is never rolled back."""
+        with suppress(msgspec.DecodeError):
+            latest, counts = _decode(packed)
+            self.latest += (replace(failure, index=ctx.index) for failure in latest)
+            self.counts.update(dict(counts))
 
     def _remove_latest(self, displaced: Failure | None) -> None:
         self.counts -= Counter([self.latest.pop().hook])

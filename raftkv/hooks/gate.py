@@ -11,6 +11,9 @@ If a CHECK hook refuses, or raftkv refuses an AFTER hook, the command is rolled 
 
 All of this is one atomic step of one log entry, so an AFTER hook runs exactly once for each write, on every replica.
 Only CHECK hooks uphold an invariant: the arguments that a BEFORE hook sees do not reveal what RENAME or a merge stores.
+
+If a command or its hooks use several shards, a copy of the gate runs on the coordinator (:class:`Shards`). The shards then
+run only the CHECK hooks again.
 """
 
 from __future__ import annotations
@@ -18,12 +21,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from copy import copy
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from raftkv.commands import atomicity
 from raftkv.commands.args import printable_arg
-from raftkv.commands.registry import Argv, Command, Context, Reactions, lookup
+from raftkv.commands.effects import Effect
+from raftkv.commands.registry import Argv, Command, CommandRunner, Context, Reactions, lookup
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.write_sets import KeyWrite
 from raftkv.errors import CommandError, LimitError, RefusedError
@@ -66,6 +71,22 @@ class _Write(NamedTuple):
     """The former streams at the keys that have hooks ON XADD and get a whole new value."""
 
 
+class Shards(CommandRunner, Protocol):
+    """A coordinator, whose keyspace has only copies of some keys."""
+
+    def perform(self, ctx: Context, argv: Argv, changed: dict[KeyRef, None]) -> Reply:
+        """Run a write in place of its handler, and add the keys that it changes to ``changed``. Raises CommandError."""
+        ...
+
+    def is_remote(self, key_ref: KeyRef) -> bool:
+        """Return whether only a shard has the value of a key."""
+        ...
+
+    def copy_values(self, ctx: Context, argv: Argv) -> None:
+        """Bring the whole values of a command's keys into the keyspace. Raises CommandError."""
+        ...
+
+
 @versioned
 def _has_keys(_ctx: Context, command: Command) -> bool:
     """Return whether a write names its keys or submits them. The others, like FLUSHDB, delete whole databases."""
@@ -76,6 +97,11 @@ def _expired_keys(ctx: Context, command: Command, argv: Argv) -> list[bytes]:
     """Return the keys of a call that have expired but are still stored."""
     db = ctx.db
     return [key for key in command.keys_of(argv) if db.stored(key) is not None and key not in db]
+
+
+def _changes_of(argv: Argv) -> list[KeyRef] | None:
+    """Return where to report the changes of a command whose BEFORE and AFTER hooks run on a coordinator."""
+    return argv.changed if type(argv) is Effect else None
 
 
 def _truncate(reactions: deque[_Reaction] | list[_Reaction], length: int) -> None:
@@ -103,6 +129,17 @@ class HookGate:
         """The rest of the running chain, which is an AFTER hook and all those that its writes set off."""
         self._has_loop = False
         """Whether a hook of the running chain has set itself off, directly or through others."""
+        self._shards: Shards | None = None
+
+    def for_coordinator(self, shards: Shards, failures: FailureLog) -> HookGate:
+        """Return a gate with the same hooks and interpreters, for one run of a transaction across shards."""
+        gate = copy(self)
+        gate._shards, gate._failures, gate._queue = shards, failures, deque()
+        return gate
+
+    def sees(self, key_ref: KeyRef) -> bool:
+        """Return whether a key has a hook that is shown commands."""
+        return bool(self._before.find(*key_ref) or self._after.find(*key_ref))
 
     def set_hooks(self, hooks: Sequence[tuple[int, Hook]]) -> None:
         """Replace the hooks, which are given with their databases and in the order in which they run."""
@@ -131,7 +168,8 @@ class HookGate:
 
     def _write(self, ctx: Context, command: Command, sent: Argv) -> Reply:
         argv = sent
-        if self._before.prefixes and not (ctx.is_undo and not self._running):  # or it would transform twice
+        is_repeated = _changes_of(sent) is not None or (ctx.is_undo and not self._running)
+        if self._before.prefixes and not is_repeated:  # or it would transform twice
             try:
                 argv = self._transform(ctx, command, sent)
             except RefusedError as error:
@@ -150,20 +188,23 @@ class HookGate:
     def _execute(self, ctx: Context, command: Command, argv: Argv, *, is_rewritten: bool) -> Reply:
         expired = _expired_keys(ctx, command, argv) if ctx.db_index in self._after.prefixes else ()
         changed: dict[KeyRef, None] = {}
-        write = _Write(command, argv, changed, {})
-        if self._has_stream_hooks and not command.checks_writes:
+        write, reported = _Write(command, argv, changed, {}), _changes_of(argv)
+        if self._has_stream_hooks and not command.checks_writes and reported is None:
             named = [(ctx.db_index, key) for key, mode in key_modes(command, argv) if mode == "OW"]
             self._note_replaced(ctx, write, [target] if (target := destination(ctx, command, argv)) else named)
         self._current = write
         try:
-            reply = command.function(ctx, argv)
+            reply = command.function(ctx, argv) if self._shards is None else self._shards.perform(ctx, argv, changed)
         finally:
             self._current = None
         if changed and self._needs_check(command):
             self._check_result(ctx, write)
         for key in expired:
-            if key not in ctx.db:  # removing it changed nothing that a client could see
+            if key not in ctx.db and self._has_value((ctx.db_index, key)):  # no client could see that removal
                 changed.pop((ctx.db_index, key), None)
+        if reported is not None:
+            reported += changed
+            return reply
         reactions = [*self._reactions_to(ctx, command, argv, reply, changed)] if changed else []
         if write.replaced:
             reactions += self._reactions_to_entries(ctx, write)
@@ -182,6 +223,9 @@ class HookGate:
             if (refusal := ctx.follow_ups.follow_up(ctx, argv, partial(self._react, ctx, reactions))) is not None:
                 raise refusal
         return reply
+
+    def _has_value(self, key_ref: KeyRef) -> bool:
+        return self._shards is None or not self._shards.is_remote(key_ref)
 
     def _refuse(self, ctx: Context, argv: Argv, error: RefusedError) -> None:
         """Raise the refusal of a BEFORE or CHECK hook, or only record it if the write must not be lost."""
@@ -219,7 +263,9 @@ class HookGate:
         for hook in self._before.find(database, key):
             if hook.runs_on(command):
                 args = [argv[0].upper(), *argv[1:]]
-                self._lua.before(ctx, hook, key, command, args, self._budget, on_read=on_read, database=database)
+                self._lua.before(
+                    ctx, hook, key, command, args, self._budget, on_read=on_read, database=database, runner=self._shards
+                )
 
     def _rewrite(self, ctx: Context, command: Command, sent: Argv, on_read: ReadCallback | None) -> Argv:
         if not any(self._before.find(ctx.db_index, key) for key in command.keys_of(sent)):
@@ -238,7 +284,9 @@ class HookGate:
     ) -> Argv:
         for hook in self._before.find(ctx.db_index, key):
             if hook.runs_on(command):
-                args = self._lua.before(ctx, hook, key, command, args, self._budget, on_read=on_read)
+                args = self._lua.before(
+                    ctx, hook, key, command, args, self._budget, on_read=on_read, runner=self._shards
+                )
         return args
 
     # ------------------------------------------------------------ CHECK
@@ -277,8 +325,9 @@ class HookGate:
 
     @versioned
     def _check_result(self, ctx: Context, write: _Write) -> None:
+        checked = [ref for ref in write.changed if self._checks.find(*ref) and self._has_value(ref)]
         try:
-            self._check(ctx, Outcome(ctx.keyspace, [ref for ref in write.changed if self._checks.find(*ref)]))
+            self._check(ctx, Outcome(ctx.keyspace, checked))
         except RefusedError as error:
             self._refuse(ctx, write.argv, error)
 
@@ -317,6 +366,8 @@ class HookGate:
     def _note_replaced(self, ctx: Context, write: _Write, key_refs: Iterable[KeyRef]) -> None:
         for database, key in key_refs:
             if self._stream_hooks(write.command, (database, key)):
+                if self._shards is not None:
+                    self._shards.copy_values(ctx, write.argv)
                 write.replaced[database, key] = stream_at(ctx.keyspace.databases[database], key)
 
     def _reactions_to_entries(self, ctx: Context, write: _Write) -> Iterator[_Reaction]:

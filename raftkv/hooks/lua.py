@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from raftkv.access.scripts import RestrictedCaller
-from raftkv.commands.registry import Argv, Caller, Command, Context, lookup
+from raftkv.commands.registry import Argv, Caller, Command, CommandRunner, Context, lookup
 from raftkv.commands.scripts.runtime import ScriptRuntime
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import rewritten, visible_to
@@ -108,13 +108,16 @@ class LuaCalls:
         *,
         on_read: ReadCallback | None,
         database: int | None = None,
+        runner: CommandRunner | None = None,
     ) -> Argv:
         """Return the command that is to run in place of ``args``. Raises CommandError to refuse it.
 
         ``database`` is given for a key whose value does not come from the arguments, so that the hook can only refuse.
+        ``runner`` runs the function's commands, if the keyspace of ``ctx`` lacks their keys.
         """
         caller = _creator(hook) if on_read is None else _ObservedReader(on_read, _creator(hook))
         inner = _reading_context(ctx, ctx.keyspace, ctx.db_index if database is None else database, caller)
+        inner.runner = runner
         result, shown = self._call_with_command(inner, hook, key, command, args, budget, reads=True)
         if isinstance(result, CommandError):
             ctx.keyspace.hash_write([key])

@@ -51,9 +51,9 @@ class HookTable(Extension):
         self.hooks: dict[HookId, Hook] = {}
         """In the order in which they run. Change this only by replacing it with :meth:`set_hooks`."""
         self.failures = FailureLog()
-        self._gate = HookGate(keyspace.library, self.failures)
+        self.gate = HookGate(keyspace.library, self.failures)
         self._packed = b""
-        self._packed_checksum = 0
+        self.definitions_checksum = 0
 
     def set_hooks(self, hooks: dict[HookId, Hook]) -> None:
         """Replace all hooks, with effect from the next command. Raises CommandError if they are too large."""
@@ -65,14 +65,14 @@ class HookTable(Extension):
                 self.detach()
             raise LimitError(f"all hooks and schemas together can have at most {TABLE_BYTES_MAX} bytes")
         self.keyspace.on_rollback(self._restore, self.hooks, self.failures.pack())
-        self.hooks, self._packed, self._packed_checksum = ordered, packed, xxh3_64_intdigest(packed)
+        self.hooks, self._packed, self.definitions_checksum = ordered, packed, xxh3_64_intdigest(packed)
         self.failures.keep_only(ordered)
-        self._gate.set_hooks(rows)
+        self.gate.set_hooks(rows)
         prefixes: dict[int, list[bytes]] = {}
         for database, hook in rows:
             prefixes.setdefault(database, []).append(literal_prefix(hook.pattern))
-        self.keyspace.filter_keys(self.name, prefixes, self._gate.key_changed)
-        self.keyspace.write_gate = self._gate if rows else None
+        self.keyspace.filter_keys(self.name, prefixes, self.gate.key_changed)
+        self.keyspace.write_gate = self.gate if rows else None
         if not rows:
             self.detach()
 
@@ -116,7 +116,7 @@ class HookTable(Extension):
 
     @property
     def checksum(self) -> int:
-        return xxh3_64_intdigest(self.failures.pack(), seed=self._packed_checksum)
+        return xxh3_64_intdigest(self.failures.pack(), seed=self.definitions_checksum)
 
     # ------------------------------------------------------------ monitoring and vetoes
     @property
@@ -141,6 +141,12 @@ class HookTable(Extension):
                     "HOOK.ADD ... REPLACE, or remove the hook with HOOK.DEL"
                 )
         return None
+
+
+def hooks_checksum(keyspace: Keyspace) -> bytes:
+    """Return a value that is equal on the shards that have the same hooks."""
+    table = HookTable.find(keyspace)
+    return b"" if table is None else b"%x" % table.definitions_checksum
 
 
 def find_table(ctx: Context) -> HookTable | None:

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from raftkv.commands.effects import Effect
 from raftkv.commands.registry import Argv, Context
-from raftkv.machine.effects import Effect
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Handover
 from raftkv.store.keyspace import EVERY_KEY, type_name

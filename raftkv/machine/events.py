@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from raftkv.commands.effects import Effect
 from raftkv.commands.events import EVICTED, EXPIRED, GENERIC, HASH, NEW, default_event, emits
 from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.commands.traits import Event, EventRule, KeyRef, Write
-from raftkv.machine.effects import Effect
 from raftkv.store.keyspace import EVERY_KEY, Keyspace
 
 Notify: TypeAlias = Callable[[str, bytes, int, bytes], None]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 from raftkv.fast import KeyTable
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.slots import SLOTS
+from raftkv.store.slots import SLOTS, key_slot
 
 
 class SparseDatabase(Database):
@@ -20,6 +21,22 @@ class SparseDatabase(Database):
     def _allocate(self) -> None:
         self._use_buckets(cast("list[KeyTable]", defaultdict(KeyTable)))
         self._dirty = bytearray(SLOTS)
+
+    def _save_key(self, savepoint: Savepoint, key: bytes) -> None:
+        """:meth:`Savepoint.save_key` finds a key only in a list of all slots."""
+        if key in (images := savepoint.keys_of(self)[0]):
+            return
+        if (value := self.stored(key)) is None:
+            images.put(key, None)
+            return
+        images.put_shared(self._buckets[key_slot(key)], key)
+        if type(value) is not bytes:
+            savepoint.unsaved[id(value)] = value
+
+    def _editable(self, key: bytes, value: Any) -> Any:
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_key(savepoint, key)
+        return super()._editable(key, value)
 
     def drop_values(self) -> None:
         """Free the values of a database that is no longer used."""

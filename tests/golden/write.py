@@ -42,6 +42,7 @@ from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
 from raftkv.access.rules import format_user
 from raftkv.access.users import Selector, User
+from raftkv.commands.effects import Cause
 from raftkv.commands.registry import Context
 from raftkv.consensus.membership.configuration import Configuration, Member, Permit, wrap
 from raftkv.consensus.repair import aborts
@@ -76,7 +77,6 @@ from raftkv.machine.batch import (
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.components import control_group
 from raftkv.machine.database_use import claim_group, count_group
-from raftkv.machine.effects import Cause
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.machine.machine import StateMachine

@@ -176,7 +176,7 @@ class ScriptRuntime:
             if is_sharded and (slot := self._slot.refused) is not None:
                 ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
-            if is_sharded and (self._slot.left or isinstance(reply, CommandError)) and not self._is_hook:
+            if is_sharded and (self._slot.left or isinstance(reply, CommandError)):
                 reply = self._slot.final_reply(reply, ctx.version)
             if isinstance(reply, CommandError) and (is_sharded or ctx.keyspace.databases[database].eventual):
                 return without_redirect(reply)  # an eventual database has no slots, but may be on a shard
@@ -249,6 +249,8 @@ class ScriptRuntime:
         return reply
 
     def _note_error(self, error: CommandError) -> None:
+        if self._ctx.keyspace.slot_states is not None:
+            error = self._slot.leave_with_hook(error, self._ctx.version)
         if isinstance(error, ScriptEndError):
             self.engine.charge(LIMITS.steps)
         self._error_counts[error.code] += 1

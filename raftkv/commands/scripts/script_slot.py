@@ -78,7 +78,7 @@ class ScriptSlot:
         check_prefix(command, argv, version)
         slots = {key_slot(key) for key in slot_keys(command, argv)}
         if not slots:
-            if self._via_proxy and command is not None:
+            if command is not None and (self._via_proxy or (self._is_hook and _hooks_see_all_keys(version))):
                 check = partial(self._check_sees_all_keys, keyspace, command, argv, version)
                 if reads is None:
                     check()
@@ -116,6 +116,12 @@ class ScriptSlot:
         self.left = self.left or message
         return LimitError(message) if self._is_hook else ScriptEndError(message)
 
+    @versioned
+    def leave_with_hook(self, error: CommandError, version: int) -> CommandError:
+        """Return what a command's error means for the script, which has left its slots if a hook of the command has."""
+        is_left = isinstance(error, RefusedError) and error.message.endswith(f". {NEEDS_OTHER_SLOTS}")
+        return self._leave(error.message.removesuffix(f". {NEEDS_OTHER_SLOTS}"), version) if is_left else error
+
     def _check_sees_all_keys(self, keyspace: Keyspace, command: Command, argv: Argv, version: int) -> None:
         try:
             check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None)
@@ -142,6 +148,11 @@ def _is_still_whole(keyspace: Keyspace, slots: set[int], _version: int) -> bool:
     states = keyspace.slot_states
     assert states is not None
     return keyspace.rebalancing and FOREIGN not in states and all(states[slot] == OWNED for slot in slots)
+
+
+@versioned
+def _hooks_see_all_keys(_version: int) -> bool:
+    return True
 
 
 @versioned

@@ -6,7 +6,7 @@ from raftkv.legacy import replaces
 from raftkv.protocol.replies import Reply
 
 
-@replaces(script_slot.ScriptSlot.final_reply)
+@replaces(script_slot.ScriptSlot.final_reply, script_slot.ScriptSlot.leave_with_hook)
 def _own_reply(_slot: object, reply: Reply, _version: int) -> Reply:
     return reply
 
@@ -16,6 +16,6 @@ def _error_to_catch(_slot: object, message: str, _version: int) -> LimitError:
     return LimitError(message)
 
 
-@replaces(script_slot._sorts_by_other_slots, script_slot._is_still_whole)
+@replaces(script_slot._sorts_by_other_slots, script_slot._is_still_whole, script_slot._hooks_see_all_keys)
 def _never(*_args: object) -> bool:
     return False

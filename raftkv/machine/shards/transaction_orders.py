@@ -13,10 +13,10 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
+from raftkv.commands.effects import Cause
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
 from raftkv.machine.components import control_group
-from raftkv.machine.effects import Cause
 from raftkv.machine.idempotency import DIGEST_BYTES
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.orders import Timestamp
@@ -30,6 +30,11 @@ OPEN: Final = 0
 """The round of a :class:`Prepare` that may be repeated with more keys."""
 LOCK_ALL: Final = [b"(LOCKALL)"]
 """An unknown command. As the last of a first open round, which runs nothing, it locks all slots."""
+HOOKS_RAN: Final = b"(HOOKS)"
+"""An unknown command. As the last of a part, it says that the coordinator has run the BEFORE and AFTER hooks, and lets
+RESTORE use :mod:`.staged_values`. Its arguments are the checksum of those hooks, and their failures. In an open round, its
+reply lists for each command the keys with hooks that it has changed.
+"""
 DESPITE_OOM: Final = b"DESPITEOOM"
 """Admits a part although memory is full, as Redis admits the writes of a script that has begun to write."""
 _ANY_SIZE: Final = 2**62
@@ -169,7 +174,20 @@ class Forget(_Order, frozen=True):
     finished: list[TransactionId]
 
 
-TransactionOrder: TypeAlias = Prepare | Decide | Commit | Abort | Resolve | Confirm | Forget
+class Stage(_Order, frozen=True):
+    """Adds pieces to a large value that a prepared transaction will store. It needs cluster version 11."""
+
+    id: TransactionId
+    name: bytes
+    type_number: Natural
+    size: Natural
+    """About how much memory the whole value takes."""
+    first: Natural
+    """The number of earlier pieces."""
+    pieces: list[bytes]
+
+
+TransactionOrder: TypeAlias = Prepare | Decide | Commit | Abort | Resolve | Confirm | Forget | Stage
 State: TypeAlias = Literal[
     "prepared", "committed", "aborted", "forgotten", "repeated", "changed", "locked", "full", "moved", "large", "unread"
 ]
@@ -208,7 +226,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 def transaction_group(order: TransactionOrder, allowance: int = 0, *, despite_oom: bool = False) -> Group:
     """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given."""
-    if despite_oom or (isinstance(order, Prepare) and order.round == OPEN):
+    if despite_oom or isinstance(order, Stage) or (isinstance(order, Prepare) and order.round == OPEN):
         allowance = allowance or _ANY_SIZE  # with one, it needs cluster version 11
     options = [b"%d" % allowance, *[DESPITE_OOM] * despite_oom] if allowance else []
     return control_group(TRANSACTIONS, encode_msgpack(order), *options)

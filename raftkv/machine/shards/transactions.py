@@ -22,16 +22,17 @@ from xxhash import xxh3_64_intdigest
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
+from raftkv.commands.effects import Cause, Effect, with_causes
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
 from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
+from raftkv.hooks.table import HookTable, hooks_checksum
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.blocked_clients import BlockedClients
-from raftkv.machine.effects import with_causes
 from raftkv.machine.growth import ARGUMENT_OVERHEAD_BYTES
 from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
 from raftkv.machine.runner import Runner, reply_too_large
@@ -41,11 +42,13 @@ from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
 from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES, Origin, Outcomes, large_size
+from raftkv.machine.shards.staged_values import Staged, StagedValues
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum, is_marked
+from raftkv.machine.shards.transfer import UNREADABLE
 from raftkv.machine.shards.trials import Trial, limits_of, reads_of
-from raftkv.machine.transactions import DISCARDED, admit_transaction, may_be_refused, run_admitted
+from raftkv.machine.transactions import DISCARDED, admit_transaction, discarded, may_be_refused, run_admitted
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
@@ -94,6 +97,7 @@ class _Packed(msgspec.Struct, array_like=True):
     decided_sums: dict[ShardNumber, IdSum] = {}
     committed_sums: dict[ShardNumber, IdSum] = {}
     trials: list[Trial] = []
+    staged: list[Staged] = []
 
 
 class NoRoomError(CommandError):
@@ -133,6 +137,7 @@ class TransactionState:
         self.prepared: dict[TransactionId, Prepared] = {}
         self.trials: dict[TransactionId, Trial] = {}
         """Those of the prepared parts that needed one."""
+        self.staged = StagedValues()
         self.decisions: dict[TransactionId, Decision] = {}
         """The transactions that this shard has decided, until they are confirmed."""
         self.outcomes = Outcomes()
@@ -205,6 +210,8 @@ class TransactionState:
                 outcome = self._ending_of(context, order.id) or self._abort(context, order.id)
             case orders.Confirm():
                 outcome = self._confirm(context, order)
+            case orders.Stage():
+                outcome = self._stage(context, order)
             case orders.Forget():
                 for transaction in order.finished:
                     self.outcomes.forget(transaction)
@@ -244,6 +251,23 @@ class TransactionState:
         if is_open:
             return Outcome("prepared", [*map(pack_reply, replies)] or None, time_ms, context.index)
         return Outcome("prepared", time_ms=time_ms)
+
+    def _stage(self, context: Context, order: orders.Stage) -> Outcome:
+        if (prepared := self.prepared.get(order.id)) is None or prepared.is_final:
+            return Outcome("aborted")
+        own, others = self.staged.needed_bytes(order)
+        try:
+            if (refusal := self._host.runner.refusal) is not None:
+                raise CommandError(refusal.message, code=refusal.code)
+            if (memory := new_budget(context)) is not None:
+                memory.require(own)
+                if own + others > memory.limit:
+                    return Outcome("full")
+            self.staged.add(order)
+        except CommandError as error:
+            self._abort(context, order.id)
+            raise discarded(error) from None
+        return Outcome("prepared", time_ms=context.now_ms)
 
     def _decide(self, context: Context, order: orders.Decide, allowance: int) -> Outcome:
         self.outcomes.acknowledge(order.id, order.finished_below, context.now_ms)
@@ -371,6 +395,8 @@ class TransactionState:
             return Outcome("locked")
         if self.locks.refuses(keyspace, claim, order.id):
             return Outcome("locked")
+        if (ran := _hooks_ran(part)) is not None and ran[1] != hooks_checksum(keyspace):  # a change is on its way
+            return Outcome("locked")
         if host.runner.refusal is not None and (isinstance(order, orders.Prepare) or order.is_prepared):
             admission.check_scripts(part, host.runner.refusal)
         # Memory is freed first, because that may evict keys and so is no part of the transaction.
@@ -420,6 +446,18 @@ class TransactionState:
                 raise NoRoomError("full" if is_crowded else "large") from None
             raise
 
+    def _commands_of(self, order: orders.Prepare | orders.Decide) -> Sequence[Argv]:
+        """Return the commands of a part, with all that their arguments do not say. Raises CommandError."""
+        part = order.part
+        if _hooks_ran(part) is None:
+            return with_causes(part.commands, part.causes)
+        effects = [Effect(argv, part.causes.get(at) or Cause(argv[0])) for at, argv in enumerate(part.commands)]
+        for at, effect in enumerate(effects):
+            effect.changed = []
+            if at in part.causes and effect[0] == b"RESTORE" and len(effect) > 3:
+                effect.value = self.staged.source_of(order.id, effect[3], is_last=at + 2 == len(effects))
+        return effects
+
     def _run(
         self,
         context: Context,
@@ -435,7 +473,7 @@ class TransactionState:
         ``aborted`` has the errors of the commands that have failed on every replica and are skipped, by position.
         """
         runner, part = self._host.runner, order.part
-        commands, trial = with_causes(part.commands, part.causes), self.trials.get(order.id)
+        commands, trial = self._commands_of(order), self.trials.get(order.id)
         if aborted:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
             if trial is not None:
@@ -451,6 +489,8 @@ class TransactionState:
                 found = [CommandError(message, code=code)] * len(commands)
         if isinstance(found, CommandError):
             raise found
+        if (ran := _hooks_ran(part)) is not None and (hooks := HookTable.find(context.keyspace)) is not None:
+            hooks.failures.adopt(context, ran[2])
         if runner.stepper is not None and isinstance(order, orders.Prepare):
             runner.stepper.enter(len(found))
             found = [aborted.get(at, reply) for at, reply in enumerate(found)]
@@ -505,6 +545,11 @@ class TransactionState:
         refused, abort it and raise the error.
         """
         first_round = self.trials.pop(order.id, None)
+        try:
+            commands = self._commands_of(order)
+        except CommandError:
+            self._abort(context, order.id)
+            raise
         if not _needs_trial(context, order, allowance) or (savepoint := atomicity.begin(context)) is None:
             return 0, []
         growth, library = self._host.runner.growth, context.keyspace.library
@@ -513,7 +558,7 @@ class TransactionState:
         reporters = context.monitor, context.on_denied, context.on_caught_error
         context.monitor = context.on_denied = context.on_caught_error = None
         with self._reply_room(context, allowance) as room:
-            commands, is_full = order.part.commands, context.out_of_memory
+            is_full = context.out_of_memory
             found = self._execute(
                 context, order, commands, time_ms, trial, room, out_of_memory=is_full, lifts_alarm=False
             )
@@ -525,6 +570,8 @@ class TransactionState:
                 raise found
         trial.reply_bytes = payload_bytes(found)
         self.trials[order.id], library.time_us = trial, time_us  # no other script may get the same time
+        if _hooks_ran(order.part) is not None:
+            found[-1] = [argv.changed for argv in commands if isinstance(argv, Effect)]
         return added, found
 
     def _lock_undeclared(self, keyspace: Keyspace, prepared: Prepared, claim: Claim) -> bool:
@@ -548,6 +595,7 @@ class TransactionState:
         self.outcomes.record(transaction, replies, context.now_ms)
         if (prepared := self.prepared.pop(transaction, None)) is not None:
             self.trials.pop(transaction, None)
+            self.staged.drop(transaction)
             self.locks.release(context.keyspace, transaction, self._claims.pop(transaction))
             if prepared.put_backs:
                 for database, undo in prepared.put_backs:
@@ -595,24 +643,27 @@ class TransactionState:
     def _sums(self) -> tuple[dict[int, IdSum], ...]:
         """Empty sums are left out, which gives the digests and snapshots of cluster version 10."""
         sums = self.decided_sums, self.committed_sums
-        return sums if any(sums) or self.trials else ()
+        return sums if any(sums) or self.trials or self.staged.all else ()
 
     @property
     def checksum(self) -> int:
         """It leaves out the replies, because the wording of errors may differ between releases."""
         state = [*self.prepared.values()], [*self.decisions], self.decided, self.committed, *self._sums
+        state += tuple((item.id, item.name, len(item.pieces)) for item in self.staged.all)
         return xxh3_64_intdigest(encode_msgpack(state)) if any(state) else 0
 
     def packed(self) -> bytes:
         counts = dict(self.decided), dict(self.committed), *self._sums
-        trials = [[*self.trials.values()]] if self.trials else []
-        state = [*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts, *trials
+        trials, staged = [*self.trials.values()], self.staged.all
+        rest = (trials, staged) if staged else (trials,) if trials else ()
+        state = [*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts, *rest
         return encode_msgpack(state) if any(state) else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         try:
             state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _Packed()
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            staged = StagedValues(state.staged)
+        except UNREADABLE as error:
             raise InvariantError(f"the transactions of the snapshot are damaged: {error}") from error
         if state.prepared and keyspace.slot_states is None:
             raise InvariantError("the snapshot has prepared transactions, but is not that of a shard")
@@ -621,6 +672,7 @@ class TransactionState:
         for table in (self.locks.by_slot, self.prepared, self.decisions, self._claims, self._by_request):
             table.clear()
         self._large_decisions.clear()
+        self.staged = staged
         self.outcomes, self.trials = Outcomes(state.origins), {trial.id: trial for trial in state.trials}
         self.decided, self.committed = Counter(state.decided), Counter(state.committed)
         self.decided_sums, self.committed_sums = state.decided_sums, state.committed_sums
@@ -630,6 +682,12 @@ class TransactionState:
         for decision in state.decisions:
             self._keep(decision)
         self._notify()
+
+
+def _hooks_ran(part: Part) -> Argv | None:
+    """Return the last command of a part if it is :data:`orders.HOOKS_RAN`."""
+    last = part.commands[-1] if part.commands else []
+    return last if len(last) == 3 and last[0] == orders.HOOKS_RAN else None
 
 
 def has_writes(part: Part, version: int = LATEST) -> bool:

@@ -31,7 +31,7 @@ from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
 PART_BYTES: Final = 256 * 1024
 PART_KEYS: Final = 4096
 """A part ends at either limit, so that packing or installing it takes a few milliseconds."""
-_UNREADABLE: Final = (
+UNREADABLE: Final = (
     msgspec.DecodeError,
     struct.error,
     ValueError,
@@ -171,7 +171,7 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
         extensions = extension_records([data])
         for name, record in extensions:
             EXTENSION_TYPES[name].check_slots(record, slots)
-    except _UNREADABLE:
+    except UNREADABLE:
         raise CommandError("the staged keys cannot be read") from None
     others = [value for value in values if type(value) is not bytes]
     _check_content(part, others, extensions, version)

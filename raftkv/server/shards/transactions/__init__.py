@@ -3,6 +3,7 @@
 request       what a client asks for
 coordinator   takes a transaction through the protocol, on the client's node
 plan          divides it into one part per shard; ``replies`` joins their replies, and ``values`` reads for it
+streaming     carries large values in pieces
 messages      the calls to the participants
 participant   logs the orders, on each shard's leader
 lock_queue    lets them wait for locks in the order of their arrival

@@ -80,7 +80,7 @@ class Allowance:
         size_max, window = self._size_max(transaction), self._all.memory.window
         if self.size >= size_max:
             raise LimitError(
-                f"the replies from all shards exceed {size_max} bytes, so nothing was done. Request less data at "
+                f"the replies or values from all shards exceed {size_max} bytes, so nothing was done. Request less data at "
                 "once, or raise client_output_buffer_limit and maxmemory_clients"
             )
         size = max(self.size * _GROWTH, window / _FIRST_SHARE)

@@ -29,6 +29,7 @@ from raftkv.errors import (
     RaftKVError,
     UnknownOutcomeError,
 )
+from raftkv.machine.alarms import any_takes_space
 from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
@@ -53,9 +54,12 @@ from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completi
 from raftkv.server.shards.transactions.exploration import Findings
 from raftkv.server.shards.transactions.messages import (
     CALL_S,
+    FETCH,
     SUBMIT,
     WATCH_KEYS,
     Answer,
+    Batch,
+    Fetch,
     Registration,
     Submission,
     too_old,
@@ -64,6 +68,7 @@ from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS
 from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
+from raftkv.server.shards.transactions.streaming import Pieces, Stored, batches_of
 from raftkv.server.shards.view import ClusterView
 from raftkv.store.slots import key_slot
 from raftkv.util.callbacks import ignore
@@ -79,6 +84,10 @@ TRANSFER_S_MAX: Final = 2.0
 RENEW_S: Final = PATIENCE_MS / 4000
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
+STAGED_SHARE: Final = 8
+"""Storing or computing with a value that has arrived takes this much less time than its size suggests."""
+_NO_LAYOUT: Final = constant_layout(b"")
+"""Is logged if no retry can ask for the reply."""
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
 _BUSY: Final = (
     "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
@@ -138,11 +147,17 @@ class _Timeouts:
     script_s_max: float = 0.0
     run_s: float = 0.0
     """The longest that this node has taken to run the commands once."""
+    transfer_s: float = 0.0
 
     def on_run(self, took_s: float) -> None:
         """Allow for slow scripts. The shards may have given up on this attempt, but will wait for the next."""
         self.deadline += 2 * max(took_s - self.run_s, 0)
         self.run_s = max(self.run_s, took_s)
+
+    def on_transfer(self, age_s: float) -> None:
+        """Allow for an attempt that is still carrying values at this age, and for one more like it."""
+        self.deadline += 2 * max(age_s - self.transfer_s, 0)
+        self.transfer_s = max(self.transfer_s, age_s)
 
     def on_unanswered(self, transaction: Transaction) -> None:
         """Allow for a script that keeps its shard from answering. Doing so from the start would slow every failover."""
@@ -185,6 +200,10 @@ class _Attempt:
     """How much of that each shard has taken."""
     keepers: tuple[int, ...] = ()
     """The shards that may keep large replies for it."""
+    heard: dict[int, float] = field(default_factory=dict)
+    """When each shard was last sent a round."""
+    staged: set[tuple[int, bytes]] = field(default_factory=set)
+    """The values that it has sent, by shard and name."""
 
     @property
     def deadline(self) -> float:
@@ -368,7 +387,7 @@ class TransactionCoordinator:
         prepares_all = not plan.is_final or (plan.locks_everything and len(parts) > 1)
         for shard in sorted(parts):
             if prepares_all or shard != decider or shard != max(parts):
-                answers[shard] = await self._prepare(attempt, plan, shard, parts[shard])
+                answers[shard] = await self._prepare(attempt, plan, shard, parts[shard], is_open=plan.is_open)
         if not plan.is_final:
             if plan.may_miss_code(max(answer.revision for answer in answers.values())):
                 await self._replica.barrier()
@@ -384,35 +403,73 @@ class TransactionCoordinator:
     async def _compute(self, attempt: _Attempt, plan: TransactionPlan, answers: dict[int, Answer]) -> None:
         """Run the commands here, with as many open rounds as they need, until the plan has its final parts."""
         clock, base_s = self._replica.clock, attempt.extra_s
-        heard = dict.fromkeys(answers, attempt.began)
+        attempt.heard, transaction = dict.fromkeys(answers, attempt.began), attempt.transaction
+        deadline = attempt.began + (transaction.script_limit_s or transaction.timeout_s)
         while True:
             started = clock.monotonic()
             plan.complete(answers)
             attempt.timeouts.on_run(took_s := clock.monotonic() - started)
             size = sum(_size_of(part.commands) for part in plan.parts.values())
+            size += sum(shipment.size for shipment in plan.shipments) // STAGED_SHARE
             attempt.extra_s = max(attempt.extra_s, base_s + took_s + size / BYTES_PER_S)
             attempt.used.clear()
             if 0 < attempt.allowance < max(plan.result_bytes // 2, plan.value_bytes, len(plan.layout())):
                 raise _LargeError("")
-            if plan.is_final:
-                return
             if plan.must_restart:
                 raise _RestartError("")
-            if clock.monotonic() > attempt.began + (
-                attempt.transaction.script_limit_s or attempt.transaction.timeout_s
-            ):
+            if not plan.is_final and clock.monotonic() > deadline:
                 raise LimitError(_TOO_MANY_ROUNDS)
-            # An empty round renews the locks of a shard that this one does not need.
-            idle = [shard for shard, at in heard.items() if clock.monotonic() + took_s - at > RENEW_S]
-            parts = dict.fromkeys(idle, Part(attempt.transaction.database)) | plan.parts
-            heard |= dict.fromkeys(parts, clock.monotonic())
+            deadline += await self._carry_values(attempt, plan)
+            if plan.is_final:
+                return
             try:
-                answers = await self._prepare_all(attempt, plan, parts)
+                answers = await self._open_round(attempt, plan, plan.parts, took_s)
             except RaftKVError as error:
                 if error.code in _TRANSIENT or not attempt.findings.may_guess:
                     raise
                 attempt.findings.may_guess = False
                 raise _RestartError("") from None
+
+    async def _open_round(
+        self, attempt: _Attempt, plan: TransactionPlan, parts: dict[int, Part], next_s: float
+    ) -> dict[int, Answer]:
+        """Send ``parts``. An empty part renews the locks of each other shard that could lose patience in ``next_s``."""
+        now = self._replica.clock.monotonic()
+        idle = [shard for shard, at in attempt.heard.items() if now + next_s - at > RENEW_S]
+        parts = dict.fromkeys(idle, Part(attempt.transaction.database)) | parts
+        attempt.heard |= dict.fromkeys(parts, now)
+        return await self._prepare_all(attempt, plan, parts, is_open=True)
+
+    async def _carry_values(self, attempt: _Attempt, plan: TransactionPlan) -> float:
+        """Fetch and stage the large values that a plan needs next. Return the time taken, which no timeout counts."""
+        clock, fetch = self._replica.clock, partial(self._fetch, attempt)
+        started = clock.monotonic()
+        for key_ref in plan.to_fetch:
+            pieces: list[bytes] = []
+            async for _, batch in batches_of(Stored(key_ref), attempt.id, fetch):
+                pieces += batch.pieces
+                await self._keep_locks(attempt, plan)
+            plan.add_fetched(key_ref, Pieces(batch.type_number, pieces))
+            attempt.extra_s += plan.value_bytes / STAGED_SHARE / BYTES_PER_S / len(plan.to_fetch)
+        for shard, name, size, source in plan.shipments:
+            if (shard, name) not in attempt.staged:
+                attempt.staged.add((shard, name))
+                async for first, batch in batches_of(source, attempt.id, fetch):
+                    await self._keep_locks(attempt, plan)
+                    order = orders.Stage(attempt.id, name, batch.type_number, size, first, batch.pieces)
+                    await self._submit_undecided(attempt, shard, Submission(order))
+        return clock.monotonic() - started
+
+    async def _keep_locks(self, attempt: _Attempt, plan: TransactionPlan) -> None:
+        attempt.timeouts.on_transfer(self._replica.clock.monotonic() - attempt.began)
+        await self._open_round(attempt, plan, {}, 0)
+
+    async def _fetch(self, attempt: _Attempt, fetch: Fetch) -> Batch:
+        shard = self._owner(attempt.hints, key_slot(fetch.key))
+        try:
+            return await self._rpc.request(shard, FETCH, fetch, CALL_S + attempt.extra_s)
+        except RaftKVError as error:
+            raise _RetryError(f"{error.message}; nothing was done") if error.code in _TRANSIENT else error from None
 
     async def _refuse(self, attempt: _Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
@@ -421,9 +478,11 @@ class TransactionCoordinator:
         return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0)
 
     # ------------------------------------------------------------ phase one
-    async def _prepare_all(self, attempt: _Attempt, plan: TransactionPlan, parts: dict[int, Part]) -> dict[int, Answer]:
+    async def _prepare_all(
+        self, attempt: _Attempt, plan: TransactionPlan, parts: dict[int, Part], *, is_open: bool = False
+    ) -> dict[int, Answer]:
         """Send a later round, whose shards are asked at once."""
-        steps = (self._prepare(attempt, plan, shard, part) for shard, part in parts.items())
+        steps = (self._prepare(attempt, plan, shard, part, is_open=is_open) for shard, part in parts.items())
         answers = {}
         for shard, result in zip(parts, await gather(self._replica.call_later, steps), strict=True):
             if isinstance(result, RaftKVError):
@@ -431,8 +490,10 @@ class TransactionCoordinator:
             answers[shard] = result
         return answers
 
-    async def _prepare(self, attempt: _Attempt, plan: TransactionPlan, shard: int, part: Part) -> Answer:
-        transaction, is_open = attempt.transaction, plan.is_open and not plan.is_final
+    async def _prepare(
+        self, attempt: _Attempt, plan: TransactionPlan, shard: int, part: Part, *, is_open: bool
+    ) -> Answer:
+        transaction = attempt.transaction
         if is_open and not self._view.cluster_version(shard):
             self._gossip.refresh(shard)
             raise _RetryError(f"this node has not heard from shard {shard}; nothing was done")
@@ -448,9 +509,13 @@ class TransactionCoordinator:
             plan.at_ms,
             self._view.directory.revision,
         )
+        submission = Submission(order, plan.queries.get(shard, b""), transaction.caller, attempt.read is not None)
+        return await self._submit_undecided(attempt, shard, submission)
+
+    async def _submit_undecided(self, attempt: _Attempt, shard: int, submission: Submission) -> Answer:
+        """Send an order before the decision, and raise an error unless the shard is prepared afterwards."""
         if is_first := shard not in attempt.locked:
             attempt.locked.append(shard)
-        submission = Submission(order, plan.queries.get(shard, b""), transaction.caller, attempt.read is not None)
         try:
             answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
@@ -525,7 +590,7 @@ class TransactionCoordinator:
             part,
             transaction.proto,
             others,
-            layout,
+            layout if session or once else _NO_LAYOUT,
             decider in attempt.locked,
             at_ms,
             self._view.directory.revision,
@@ -658,8 +723,10 @@ def _may_run_here(transaction: Transaction, refusal: RaftKVError, findings: Find
     if refusal.message.endswith(NEEDS_OTHER_SLOTS) and not findings.has_left_slots:
         findings.has_left_slots = True
         return True
-    is_one_script = not transaction.is_multi and any(map(_is_script, transaction.commands))
-    if is_one_script and refusal.message.startswith(f"{DISCARDED}{OutOfMemoryError.code} ") and not findings.is_full:
+    commands = transaction.commands
+    only_hooks_add = findings.has_left_slots and not any_takes_space(commands)
+    may_go_on = not transaction.is_multi and (only_hooks_add or any(map(_is_script, commands)))
+    if may_go_on and refusal.message.startswith(f"{DISCARDED}{OutOfMemoryError.code} ") and not findings.is_full:
         findings.has_left_slots = findings.is_full = findings.may_guess = True
         return True
     return False

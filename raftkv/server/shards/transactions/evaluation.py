@@ -1,28 +1,33 @@
 """Runs commands on the coordinator, on copies of their values, and turns what they do into commands for the shards.
 
 A write whose keys are on one shard is its own effect: the shard has the same values and runs it at the same time, so it
-does the same. Hooks and subscribers then see the usual command, and a large value is not sent back. The effect of any
+does the same. Subscribers then see the usual command, and a large value is not sent back. The effect of any
 other write, and of one that has drawn random numbers, is the new contents of the keys that it has changed.
-Commands on values that have no copy are left to :mod:`.remote_values`.
+Commands on values that have no copy are left to :mod:`.remote_values`. From cluster version 11, hooks run here too, so
+they see the client's command and may use any key.
 """
 
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftkv.commands.args import printable_arg
+from raftkv.commands.effects import Cause
 from raftkv.commands.events import default_event, emits
-from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.registry import Argv, Context, Reactions
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
-from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS
+from raftkv.commands.slots import READS_ALL_KEYS
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.errors import CommandError, RefusedError, ScriptEndError
-from raftkv.machine.effects import Cause
+from raftkv.hooks.failures import FailureLog
+from raftkv.hooks.table import HookTable
+from raftkv.machine.shards.transactions import REPLY_BYTES_MAX
 from raftkv.machine.transactions import discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
@@ -32,25 +37,18 @@ from raftkv.server.shards.transactions.exploration import Run
 from raftkv.server.shards.transactions.gathering import check_computable, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.remote_values import RemoteValues, reply_to
+from raftkv.server.shards.transactions.replacements import RESULT_BYTES_MAX, Replacements, too_large
 from raftkv.server.shards.transactions.replies import Merged, Source, Step
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
 from raftkv.server.shards.transactions.splitting import Split, merge_values
-from raftkv.server.shards.transactions.values import (
-    VALUE_BYTES_MAX,
-    Value,
-    load_values,
-)
+from raftkv.server.shards.transactions.streaming import Pieces, Stored
+from raftkv.server.shards.transactions.values import Value, load_values
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.rdb.writer import payload
 from raftkv.store.scratch import ScratchKeyspace
-from raftkv.store.sizes import direct_bytes
-from raftkv.store.value_types.registry import value_type_of
 
 if TYPE_CHECKING:
     from raftkv.machine.machine import StateMachine
 
-RESULT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX
-"""The most that the computed effects and replies of one transaction may take, since they enter the log."""
 _COMMAND_BYTES: Final = 100
 """What each effect counts besides its arguments, which bounds their number."""
 
@@ -89,10 +87,12 @@ class Inputs(NamedTuple):
     proto: int
     is_full: bool
     """Whether a shard's memory is full, so that a script follows the rules for that."""
+    logs_replies: bool
+    """Whether the replies enter the log, as they do for a retry."""
 
 
 class Evaluation:
-    """A scratch keyspace with the values of one transaction. It is the :class:`CommandRunner` of its scripts."""
+    """A scratch keyspace with the values of one transaction. It runs the commands of its scripts and hooks."""
 
     refusal = None
 
@@ -112,23 +112,28 @@ class Evaluation:
         self._remote: RemoteValues | None = None
         if run is not None:
             self._remote = RemoteValues(self._ctx, resolver, builder, run, eventual, self._charge_command)
+        self._logs_replies = inputs.logs_replies or run is None
+        self.replacements, self.failures = Replacements(self._ctx, run), FailureLog()
+        hooks = None if run is None else HookTable.find(machine.keyspace)
+        self._gate = None if hooks is None else hooks.gate.for_coordinator(self, self.failures)
+        self._ctx.follow_ups = self
         self._changed: dict[KeyRef, None] = {}
         self._declared: Collection[KeyRef] = ()
         """The keys of the running script."""
         self._effects: list[Source] = []
         """Those of the running command."""
-        self.result_bytes = 0
+        self.result_bytes = self._logged_bytes = 0
         self._failure: UnsupportedError | None = None
         """Refuses the transaction once the running script has ended, even if the script has caught the error."""
 
-    def load(self, values: Iterable[Value]) -> None:
+    def load(self, values: Iterable[Value], fetched: Mapping[KeyRef, Pieces]) -> None:
         """Fill the keyspace with the shards' answers."""
-        load_values(self._ctx, values)
+        load_values(self._ctx, values, fetched)
 
     def close(self) -> None:
         """Free the values and effects, because this object is part of reference cycles."""
         self._scratch.drop_values()
-        del self._builder, self._remote
+        del self._builder, self._remote, self._gate, self.replacements
 
     def run(self, call: Call) -> Step:
         """Run a command of the transaction, add its effects to the parts, and return its reply.
@@ -137,13 +142,12 @@ class Evaluation:
         """
         assert call.command is not None
         self._effects, self._ctx.db_index = [], call.database
-        if call.is_script:
-            reply = self._run_script(call)
+        if call.is_script or self._remote is not None:
+            reply = self._run_with_calls(call)
         else:
-            if self._remote is not None:
-                self._remote.note_keys(call)
-                self._remote.bring(call)
-            reply, split = self._execute(call)
+            reply, split = self._execute(call, None)
+            if isinstance(reply, RefusedError):
+                raise discarded(reply)
             if split is not None:
                 step = self._builder.add_split(call.database, split, writes=True, all_or_nothing=True)
                 for source in step.sources if split is not call.split else ():
@@ -151,9 +155,9 @@ class Evaluation:
                 if split is call.split or SHORTCUTS[call.command.name].shards_reply:
                     return step
                 self._effects = step.sources
-        if exceeds((reply,), RESULT_BYTES_MAX):
-            self._charge(RESULT_BYTES_MAX + 1)
-        self._charge(len(encoded := encode(reply, self._proto)))
+        if exceeds((reply,), limit := RESULT_BYTES_MAX if self._logs_replies else REPLY_BYTES_MAX):
+            raise too_large(limit)
+        self._charge(len(encoded := encode(reply, self._proto)), is_logged=self._logs_replies)
         return Merged(self._effects, writes=True, computed=encoded) if self._effects else encoded
 
     def leaves_to_shard(self, call: Call) -> bool:
@@ -161,29 +165,43 @@ class Evaluation:
         return self._remote is None or self._remote.leaves_to_shard(call)
 
     # ------------------------------------------------------------ scripts
-    def _run_script(self, call: Call) -> Reply:
+    def _run_with_calls(self, call: Call) -> Reply:
+        """Run a script, or a command as if a script had called it."""
         self._declared = {(call.database, key) for key in call.keys}
-        reply = reply_to(self._ctx, call.argv)
+        reply = reply_to(self._ctx, call.argv) if call.is_script else self.call(self._ctx, call.argv)
         if self._failure is not None:
             raise self._failure
+        if isinstance(reply, RefusedError):
+            raise discarded(reply)
         if self._remote is not None:
+            if self._remote.rolled_back:  # with copies, the next run can take them back
+                self._remote.run.require_whole([*chain(*self._remote.rolled_back)])
+                raise UnsupportedError(
+                    "a script across shards cannot catch the refusal of a write whose hooks read more than the values of "
+                    "keys; nothing was done"
+                )
             self._effects += self._remote.writes
             self._remote.writes.clear()
-        if isinstance(reply, RefusedError):  # the effects of its calls have been collected already
-            raise discarded(reply)
         return without_redirect(reply) if isinstance(reply, CommandError) else reply
 
     def call(self, context: Context, argv: Argv) -> Reply:
-        """Run a command of a script."""
+        """Run a command of a script or a hook, with its own hooks."""
+        ctx, database = self._ctx, context.db_index
+        selected, ctx.db_index = ctx.db_index, database  # a BEFORE hook has a context of its own
         try:
             if self._failure is None:
                 if self._remote is not None and argv[0].upper().decode("latin-1") in READS_ALL_KEYS:
-                    return self._remote.ask_all_shards(context.db_index, argv)
-                return self._run_for_script(self._resolver.resolve(context.db_index, argv))
+                    return self._remote.ask_all_shards(database, argv)
+                call = self._resolver.resolve(database, argv)
+                if self._gate is not None and call.keys and call.command is not None and call.command.write:
+                    return self._gate.run(ctx, argv)
+                return self._run_for_script(call)
         except UnsupportedError as error:
             self._failure = error.with_traceback(None)
         except CommandError as error:
             return error.with_traceback(None)
+        finally:
+            ctx.db_index = selected
         return ScriptEndError("the script cannot go on")
 
     def _watch(self) -> Callable[[float], bool]:
@@ -211,14 +229,20 @@ class Evaluation:
             if call.split is not None and remote.needs_shard(call):
                 if len(call.split.pieces) == 1:
                     return remote.ask_shard(call.database, call.argv)
-                return merge_values(call.split, [self.call(self._ctx, piece) for _, piece in call.split.pieces])
-            remote.bring(call)
-        reply, split = self._execute(call)
+                pieces = (self._resolver.resolve(call.database, piece) for _, piece in call.split.pieces)
+                reply = merge_values(call.split, [*map(self._run_for_script, pieces)])
+                named = (
+                    (call.database, key) for key in call.keys
+                )  # hooks run in this order, not in that of the shards
+                remote.changed = dict.fromkeys(filter(remote.changed.__contains__, named)) | remote.changed
+                return reply
+        reply, split = self._execute(call, None if remote is None else remote.bring(call))
         if split is None or not (self._changed or call.spans_shards):
             return reply
         is_pop = call.spans_shards and SHORTCUTS[call.command.name].shards_reply
         if remote is not None and is_pop and remote.has_any(call):  # stand-ins lack the elements
             remote.run.note_remote_write(used_keys(call, self._scratch))  # copying the large keys would let it run here
+            remote.changed.clear()
             return merge_values(split, [remote.ask_shard(call.database, piece) for _, piece in split.pieces])
         for shard, piece in split.pieces:
             self._add_effect(shard, call.database, piece, None if split is call.split else Cause(call.argv[0]))
@@ -254,8 +278,36 @@ class Evaluation:
         if self._report_denial is not None and (self._remote is None or self._remote.run.is_first_time()):
             self._report_denial(*refusal)
 
+    # ------------------------------------------------------------ hooks (raftkv.hooks.gate.Shards, and FollowUps)
+    def perform(self, ctx: Context, argv: Argv, changed: dict[KeyRef, None]) -> Reply:
+        assert self._remote is not None
+        self._remote.changed.clear()
+        reply = self._run_for_script(self._resolver.resolve(ctx.db_index, argv))
+        if isinstance(reply, CommandError):
+            raise reply
+        changed |= self._remote.changed
+        return reply
+
+    def is_remote(self, key_ref: KeyRef) -> bool:
+        return self._remote is not None and self._remote.run.is_remote(key_ref)
+
+    def copy_values(self, ctx: Context, argv: Argv) -> None:
+        assert self._remote is not None
+        self._remote.note_keys(call := self._resolver.resolve(ctx.db_index, argv))
+        self._remote.run.require_whole([key_ref for key_ref, _ in used_keys(call, self._scratch)])
+
+    def follow_up(self, _context: Context, _argv: Argv, script: Reactions) -> CommandError | None:
+        return script()
+
+    def discard_events(self) -> None:
+        """Do nothing: the shards emit the events."""
+
+    def put_back(self, _context: Context, _database: int, _undo: Sequence[Argv]) -> bool:
+        """Only the shard that has popped an element puts it back."""
+        return False
+
     # ------------------------------------------------------------ effects
-    def _execute(self, call: Call) -> tuple[Reply, Split | None]:
+    def _execute(self, call: Call, origin: Stored | None) -> tuple[Reply, Split | None]:
         """Run a command that is no script. Return its reply, and the commands that repeat it on the shards.
 
         If there are no such commands, the new contents of the changed keys have been added as effects.
@@ -267,19 +319,22 @@ class Evaluation:
                 db.on_change = partial(self._note_change, database)
         draws = self._ctx.draws
         reply = reply_to(self._ctx, call.argv)
-        if isinstance(reply, RefusedError) and not self._ctx.in_script:
-            raise discarded(reply)
         if not call.command.write:
             return reply, None
+        if self._remote is not None:
+            self._remote.changed |= self._changed
+            self._remote.run.note_changes(self._changed)
         if call.split is not None and self._ctx.draws == draws and not call.command.reads_any_key(call.argv):
             return reply, call.split
         if (shortcut := SHORTCUTS.get(call.command.name)) is not None and not isinstance(reply, CommandError):
             return reply, shortcut.effects(call, reply)
         changed = [*self._changed]
         events = self._events_of(call, changed)
-        for database, key in changed:
-            cause = Cause(call.argv[0], events.get((database, key), []))
-            self._add_effect(self._resolver.shard_of(key), database, self._replacement(database, key), cause)
+        for key_ref in changed:
+            shard, cause = self._resolver.shard_of(key_ref[1]), Cause(call.argv[0], events.get(key_ref, []))
+            self._add_effect(shard, key_ref[0], self.replacements.of(shard, key_ref, origin), cause)
+        if origin is not None and changed and self._remote is not None:
+            self._remote.run.note_remote_write(used_keys(call, self._scratch))
         return reply, None
 
     def _events_of(self, call: Call, changed: list[KeyRef]) -> dict[KeyRef, list[tuple[str, bytes]]]:
@@ -295,42 +350,25 @@ class Evaluation:
             found.setdefault(key, []).append((kind, name))
         return found
 
-    def _replacement(self, database: int, key: bytes) -> Argv:
-        """Return the command that gives a key its present contents."""
-        db = self._scratch[database]
-        if (value := db.get(key)) is None:
-            return [b"DEL", key]
-        if (size := max(direct_bytes(key, value), value_type_of(value).repeated_bytes(value))) > RESULT_BYTES_MAX:
-            self._charge(size)
-        at_ms = db.expire_at(key)
-        if type(value) is bytes:
-            return [b"SET", key, value] if at_ms is None else [b"SET", key, value, b"PXAT", b"%d" % at_ms]
-        argv = [b"RESTORE", key, b"%d" % (at_ms or 0), payload(db.without_expired_fields(value)), b"REPLACE", b"ABSTTL"]
-        try:  # so that later commands see exactly what the shard will have
-            lookup(argv).function(Context(self._scratch, database), argv)
-        except CommandError as error:
-            raise UnsupportedError(
-                f"the value of '{printable_arg(key)}' cannot be sent to its shard ({error}); nothing was done. To keep "
-                f"the keys on one shard, {HASH_TAG_ADVICE}"
-            ) from None
-        return argv
-
     def _add_effect(self, shard: int, database: int, argv: Argv, cause: Cause | None = None) -> None:
         self._charge_command(argv)
         self._effects.append(self._builder.add(shard, database, argv, all_or_nothing=True))
         if cause is not None:
             self._builder.set_cause(self._effects[-1], cause)
+        self._scratch.on_rollback(self._remove_effect)
+
+    def _remove_effect(self) -> None:
+        if self._remote is None or not self._remote.rolled_back:
+            self._builder.remove(self._effects.pop())
 
     def _charge_command(self, argv: Argv) -> None:
         self._charge(_COMMAND_BYTES + sum(map(len, argv)))
 
-    def _charge(self, size: int) -> None:
+    def _charge(self, size: int, *, is_logged: bool = True) -> None:
         self.result_bytes += size
-        if self.result_bytes > RESULT_BYTES_MAX:
-            raise UnsupportedError(
-                f"the keys are on several shards, and the writes and replies computed from them exceed "
-                f"{RESULT_BYTES_MAX} bytes; nothing was done. To lift the limit, {HASH_TAG_ADVICE}"
-            )
+        self._logged_bytes += size * is_logged
+        if self._logged_bytes > RESULT_BYTES_MAX or self.result_bytes > REPLY_BYTES_MAX:
+            raise too_large(RESULT_BYTES_MAX if is_logged else REPLY_BYTES_MAX)
 
     def _note_change(self, database: int, key: bytes) -> None:
         self._changed[database, key] = None

@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef
 from raftkv.server.shards.transactions.calls import UnsupportedError
+from raftkv.server.shards.transactions.streaming import Pieces
 from raftkv.server.shards.transactions.values import Detail, Need, Value, within_limits
 
 GUESSED_CALLS_MAX: Final = 5000
@@ -44,7 +45,7 @@ class Findings:
     """What the attempts at one transaction pass on to each other."""
 
     has_left_slots: bool = False
-    """Whether a shard has refused a script for a key outside the slots of its declared keys."""
+    """Whether a shard has refused a script or a hook for a key outside its slots."""
     needs: dict[KeyRef, Need] = field(default_factory=dict)
     """The keys of the last run. The next attempt locks them in its first round, which cannot deadlock."""
     may_guess: bool = True
@@ -61,6 +62,8 @@ class Tried(NamedTuple):
     commands: Sequence[Argv] = ()
     replies: Sequence[bytes] = ()
     time_ms: int = 0
+    changes: Sequence[Sequence[Sequence[Any]]] = ()
+    """For each command, the keys with hooks that it has changed."""
 
 
 class Exploration:
@@ -72,6 +75,8 @@ class Exploration:
         """The keys that are locked and have been read."""
         self.values: dict[KeyRef, Value] = {}
         """Those of them that exist."""
+        self.fetched: dict[KeyRef, Pieces] = {}
+        """The large ones among those that a command needs whole."""
         self.tried: dict[int, Tried] = {}
         self.waits: Counter[KeyRef] = Counter()
         """How many rounds the commands on each large value have cost."""
@@ -80,7 +85,7 @@ class Exploration:
         """How many of the scripts' denied commands are in the ACL log."""
 
     def add(self, needs: Mapping[KeyRef, Need], values: Iterable[Value]) -> None:
-        """Store the answers to a round's queries. Raises CommandError if the values that must be copied do not fit."""
+        """Store the answers to a round's queries."""
         self.needs |= needs
         for key_ref in needs:
             self.values.pop(key_ref, None)
@@ -89,7 +94,7 @@ class Exploration:
 
     def clear(self) -> None:
         """Free the values and replies."""
-        self.values, self.tried = {}, {}
+        self.values, self.fetched, self.tried = {}, {}, {}
 
     def is_stuck(self, run: Run) -> bool:
         """Return whether runs keep finding a new key no later than earlier ones did, as when its name holds the time."""
@@ -106,11 +111,13 @@ class Run:
         self.used: dict[KeyRef, Need] = {}
         self.wanted: dict[KeyRef, Need] = {}
         """The keys to lock and read."""
+        self.to_fetch: dict[KeyRef, None] = {}
         self._counts: dict[int, int] = {}
         """By shard, the number of commands up to the last one whose reply was guessed."""
         self._ahead: dict[int, list[Argv]] = {}
-        self._remote = {key_ref: {key_ref} for key_ref, value in exploration.values.items() if not value.is_here}
+        self._remote = {key_ref: {key_ref} for key_ref in exploration.values if self._is_left_there(key_ref)}
         """The keys whose present value only their shard has, each with the keys whose copies would make it known."""
+        self._written: set[KeyRef] = set()
         self._calls = self._first_guess = self.first_miss = self._reports = 0
         self._matched: dict[int, int] = {}
         self._guesses: dict[int, dict[tuple[bytes, ...], list[bytes]]] = {}
@@ -118,6 +125,15 @@ class Run:
     @property
     def has_guessed(self) -> bool:
         return self._first_guess > 0
+
+    def _is_left_there(self, key_ref: KeyRef) -> bool:
+        value = self._exploration.values.get(key_ref)
+        return value is not None and not value.is_here and key_ref not in self._exploration.fetched
+
+    def require_no_guess(self) -> None:
+        """Raise RunEndedError if the run has guessed."""
+        if self.has_guessed:
+            raise RunEndedError
 
     def next_call(self) -> None:
         """Count a command. Raises RunEndedError if the run has guessed enough."""
@@ -162,20 +178,32 @@ class Run:
     def is_remote(self, key_ref: KeyRef) -> bool:
         return key_ref in self._remote
 
+    def unchanged(self, key_ref: KeyRef) -> Value | None:
+        """Return what is known of a value that has stayed on its shard, unless this run has written to its key."""
+        is_unchanged = self._is_left_there(key_ref) and key_ref not in self._written
+        return self._exploration.values[key_ref] if is_unchanged else None
+
+    def size_of(self, key_ref: KeyRef) -> int:
+        return self._exploration.values[key_ref].size
+
+    def note_changes(self, key_refs: Iterable[KeyRef]) -> None:
+        self._written.update(key_refs)
+
     def note_remote_write(self, used: Sequence[tuple[KeyRef, str]]) -> None:
         """Note a command that runs only on its shard, so that the copies of the keys that it changes are outdated."""
         causes = {cause for key_ref, _ in used for cause in self._remote.get(key_ref, (key_ref,))}
         self._remote |= {key_ref: causes for key_ref, mode in used if mode != "RO"}
+        self.note_changes(key_ref for key_ref, mode in used if mode != "RO")
 
     def require_whole(self, key_refs: Sequence[KeyRef]) -> None:
-        """Raise UnsupportedError unless the values of the keys are here. The next round then copies them."""
+        """Raise UnsupportedError unless the values of the keys are here. The next run then has them."""
         if not (remote := [key_ref for key_ref in key_refs if key_ref in self._remote]):
             return
-        needs, values = self._exploration.needs, self._exploration.values
         if not self.has_guessed:  # a value may be too large to copy, which must not refuse the transaction by mistake
             for cause in sorted({cause for key_ref in remote for cause in self._remote[key_ref]}):
-                if cause not in needs or (cause in values and not values[cause].is_here):
-                    self.wanted[cause] = self.used[cause] = Need(*cause)
+                self.use(cause)
+                if self._is_left_there(cause):
+                    self.to_fetch[cause] = None
                     self._guess()
         raise UnsupportedError(
             f"'{printable_arg(remote[0][1])}' was changed by a command that only its shard can run, so it cannot be used "
@@ -202,11 +230,18 @@ class Run:
             self._wait_for(key_refs)
         return None
 
+    def changed_by_last(self, shard: int) -> list[KeyRef] | None:
+        """Return the keys with hooks that the command of :meth:`reply_to_last` has changed, or None after a guess."""
+        if shard in self._counts:
+            return None
+        changes = self._exploration.tried[shard].changes
+        return [(database, key) for database, key in changes[self._matched[shard] - 1]] if changes else []
+
     def _wait_for(self, key_refs: Sequence[KeyRef]) -> None:
         """Note a command on large values that costs a round, and copy those that have cost too many."""
         exploration = self._exploration
         for cause in sorted({cause for key_ref in key_refs for cause in self._remote.get(key_ref, ())}):
-            if cause in exploration.values and not exploration.values[cause].is_here:
+            if self._is_left_there(cause):
                 exploration.waits[cause] += 1
                 if exploration.waits[cause] == WAITS_MAX and exploration.needs[cause].detail is Detail.IF_SMALL:
                     self.wanted[cause] = self.used[cause] = Need(*cause, Detail.IF_FITTING)

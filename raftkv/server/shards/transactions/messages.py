@@ -52,6 +52,24 @@ class Answer(Struct, frozen=True, array_like=True):
     """The size of the replies that ``Commit`` will give, if the part was tried."""
 
 
+class Fetch(Struct, frozen=True, array_like=True):
+    """Asks for the pieces of a locked value that follow the ``first`` ones."""
+
+    id: TransactionId
+    database: Natural
+    key: bytes
+    is_copy: bool
+    first: Natural
+
+
+class Batch(Struct, frozen=True, array_like=True):
+    """Consecutive pieces of a value."""
+
+    type_number: Natural
+    pieces: list[bytes]
+    is_last: bool
+
+
 class Registration(Struct, frozen=True, array_like=True):
     """Keys of one slot to watch."""
 
@@ -76,6 +94,7 @@ class Counts(Struct, frozen=True, array_like=True):
 COUNT: Final = Method[int, Counts]("count transactions", int, Counts, leader_only=True)
 """The request is the caller's shard."""
 SUBMIT: Final = Method[Submission, Answer]("transaction", Submission, Answer, leader_only=True, repeatable=False)
+FETCH: Final = Method[Fetch, Batch]("fetch value", Fetch, Batch, leader_only=True)
 WATCH_KEYS: Final = Method[list[Registration], list[Outcome]](
     "watch keys", list[Registration], list[Outcome], leader_only=True
 )

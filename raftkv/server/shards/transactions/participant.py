@@ -26,16 +26,20 @@ from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import Steps, gather
 from raftkv.server.shards.transactions.lock_queue import LockQueue, Purpose
 from raftkv.server.shards.transactions.messages import (
+    FETCH,
     MORE_LOCKS_S,
     QUEUE_S,
     SUBMIT,
     WATCH_KEYS,
     Answer,
+    Batch,
+    Fetch,
     Registration,
     Submission,
 )
 from raftkv.server.shards.transactions.reads import read_last, read_prepared
 from raftkv.server.shards.transactions.request import Caller
+from raftkv.server.shards.transactions.streaming import Readers
 from raftkv.server.shards.transactions.values import read_values
 from raftkv.store.slots import key_slot
 
@@ -53,6 +57,8 @@ class Participant:
         self.can_send: Callable[[int], bool] = lambda _size: True
         """Whether an answer of some size fits beside those that other nodes have yet to take."""
         self._rng = Random(replica.run_id)  # noqa: S311 -- for commands such as SRANDMEMBER
+        self._readers = Readers(replica.machine)
+        rpc.register_steps(FETCH, self._fetch)
         rpc.register_steps(SUBMIT, self._submit)
         rpc.register_steps(WATCH_KEYS, self._watch)
 
@@ -152,6 +158,11 @@ class Participant:
         if transaction not in machine.transactions.prepared or not machine.shards.is_valid:
             return Answer(Outcome("aborted"))
         return Answer(outcome, read_values(machine, query, at_ms), revision=machine.catalog.revision)
+
+    async def _fetch(self, fetch: Fetch) -> Batch:
+        if not fetch.first and fetch.id not in self._replica.machine.transactions.prepared:
+            await self._replica.barrier()
+        return self._readers.next_batch(fetch)
 
     # ------------------------------------------------------------ WATCH
     async def _watch(self, registrations: list[Registration]) -> list[Outcome]:

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from raftkv.commands.effects import Cause
 from raftkv.commands.registry import Argv
-from raftkv.machine.effects import Cause
 from raftkv.machine.shards.transaction_orders import Part
 from raftkv.machine.shards.transactions import has_writes
 from raftkv.server.shards.transactions.replies import Merged, Source
@@ -53,6 +53,12 @@ class PartsBuilder:
         if all_or_nothing:
             self._indivisible.add(shard)
         return shard, len(commands) - 1
+
+    def remove(self, source: Source) -> None:
+        """Take back a command that was added. Only SELECT may follow it."""
+        shard, at = source
+        del self._commands[shard][at]
+        self._causes.get(shard, {}).pop(at, None)
 
     def set_cause(self, source: Source, cause: Cause) -> None:
         """Have a command that was added reported as the effect of another."""

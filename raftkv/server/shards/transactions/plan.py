@@ -3,7 +3,7 @@
 Most transactions take one round: each command goes to the shard of its keys, whole or split (:mod:`.splitting`).
 A command such as RENAME may need values from several shards. The first round then only locks and reads
 (:mod:`.gathering`), the coordinator runs the command (:mod:`.evaluation`), and the final round commits its effects.
-A script finds its keys as it runs, which may take further rounds between those two (:mod:`.exploration`).
+Scripts and hooks find their keys as they run, which may take further rounds between those two (:mod:`.exploration`).
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raftkv.commands.traits import KeyRef
+from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
-from raftkv.machine.shards.transaction_orders import LOCK_ALL, Part
+from raftkv.hooks.table import HookTable, hooks_checksum
+from raftkv.machine.shards.transaction_orders import HOOKS_RAN, LOCK_ALL, Part
 from raftkv.server.shards.transactions.calls import Call, Resolver
 from raftkv.server.shards.transactions.evaluation import Evaluation, Inputs
 from raftkv.server.shards.transactions.exploration import Exploration, Findings, Run, Tried
@@ -26,6 +28,7 @@ from raftkv.server.shards.transactions.messages import Answer
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.replies import Merged, Step, encode_layout
 from raftkv.server.shards.transactions.request import Transaction
+from raftkv.server.shards.transactions.streaming import Pieces, Shipment
 from raftkv.server.shards.transactions.values import Detail, Need, Value, decode_values, encode_query, within_limits
 
 if TYPE_CHECKING:
@@ -60,6 +63,10 @@ class TransactionPlan:
         """By shard, without watches. A transaction that needs no shard has an empty part on ``home``."""
         self.queries: dict[int, bytes] = {}
         """By shard, the query for :func:`.values.read_values`."""
+        self.to_fetch: list[KeyRef] = []
+        """The values to pass to :meth:`add_fetched` before the next :meth:`complete`."""
+        self.shipments: list[Shipment] = []
+        """The values that the parts need."""
         self.is_final = True
         """Whether the parts are those that commit. Until then, each round's answers go to :meth:`complete`."""
         self.at_ms = 0
@@ -72,9 +79,14 @@ class TransactionPlan:
         self._exploration: Exploration | None = None
         self._computed: set[int] = set()
         self._asked: dict[KeyRef, Need] = {}
+        self._large: Mapping[tuple[int, bytes], Shipment] = {}
+        self._failures = b""
         self._is_stuck = False
+        self._hooks = None if findings is None else hooks_checksum(machine.keyspace)
         spanning = [call for call in calls if call.spans_shards]
-        if findings is not None and (findings.has_left_slots or any(call.finds_keys for call in spanning)):
+        if findings is not None and (
+            findings.has_left_slots or any(call.finds_keys for call in spanning) or self._has_hooks_to_run(calls)
+        ):
             self._explore(findings)
         elif not spanning:
             builder = PartsBuilder(transaction.database, self._shards)
@@ -82,7 +94,8 @@ class TransactionPlan:
             self.parts = builder.parts()
         else:
             gathering = Gathering(self._calls, machine.keyspace)
-            if findings is not None and any(call.is_script for call in self._at(gathering.computed)):
+            needs_more = any(need.detail is Detail.WHOLE for need in gathering.needs.values())
+            if findings is not None and (needs_more or any(call.is_script for call in self._at(gathering.computed))):
                 self._explore(findings)
             else:
                 self._computed = gathering.computed
@@ -101,24 +114,35 @@ class TransactionPlan:
 
     @property
     def must_restart(self) -> bool:
-        """Whether a script needs all slots, which only the first round of another attempt can lock."""
-        return (
-            self._exploration is not None
-            and self._exploration.findings.reads_all_keys > self._exploration.has_all_slots
-        )
+        """Whether the hooks have changed, or a script needs all slots, which only a first round can lock."""
+        if self._hooks not in {None, hooks_checksum(self._machine.keyspace)}:
+            return True
+        exploration = self._exploration
+        return exploration is not None and exploration.findings.reads_all_keys > exploration.has_all_slots
+
+    def _has_hooks_to_run(self, calls: list[Call]) -> bool:
+        """Return whether a write is divided among shards, none of which could then show it to a hook as it is."""
+        keyspace, writes = self._machine.keyspace, [call for call in calls if _is_write(call)]
+        if (hooks := HookTable.find(keyspace)) is None or not all(map(_may_run_here, writes)):
+            return False
+        is_divided = any(len(set(call.shards)) > 1 for call in writes)
+        return is_divided and any(hooks.gate.sees(ref) for call in writes for ref, _ in used_keys(call, keyspace))
 
     def _at(self, positions: Iterable[int]) -> list[Call]:
         return [call for at in sorted(positions) if isinstance(call := self._calls[at], Call)]
 
     def _explore(self, findings: Findings) -> None:
-        """Plan to run the scripts here, except those that follow all commands that must."""
+        """Plan to run the scripts here, except those that follow all commands that must. With hooks, all writes must."""
         calls = {at: call for at, call in enumerate(self._calls) if isinstance(call, Call)}
-        last = max(
-            (at for at, call in calls.items() if call.spans_shards or (findings.has_left_slots and call.is_script)),
-            default=0,
-        )
-        self._exploration = Exploration(findings)
-        self._computed = {at for at, call in calls.items() if at <= last and (call.spans_shards or call.is_script)}
+        must = {
+            at
+            for at, call in calls.items()
+            if call.spans_shards
+            or (call.is_script and (findings.has_left_slots or self._hooks))
+            or (self._hooks and call.keys and _is_write(call))
+        }
+        self._exploration, last = Exploration(findings), max(must, default=0)
+        self._computed = must | {at for at, call in calls.items() if at <= last and call.is_script}
         for call in self._at(range(last)):
             check_may_precede(call)
         declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
@@ -152,56 +176,78 @@ class TransactionPlan:
             self.parts[shard] = replace(part, keys=keys, writes=any(key in written for key in keys))
 
     def may_miss_code(self, revision: int) -> bool:
-        """Return whether the coordinator would run a stored script or function, and its replica may lag behind the
-        shards, which have that ``revision`` of the catalog.
+        """Return whether the coordinator's replica may lack a hook, a function or a stored script of the shards, which
+        have that ``revision`` of the catalog.
         """
         machine = self._machine
-        is_behind = machine.catalog.revision < revision or not machine.shards.is_valid
-        for argv in (call.unwrapped for call in self._calls if isinstance(call, Call) and call.is_script):
-            name = argv[0].upper()
-            if name.startswith((b"EVALSHA", b"FCALL")) and is_behind:
-                return True
-            if name.startswith(b"EVALSHA") and argv[1].lower() not in machine.keyspace.library.scripts:
-                return True
-        return False
+        if machine.catalog.revision < revision or not machine.shards.is_valid:
+            return True
+        scripts = (call.unwrapped for call in self._calls if isinstance(call, Call) and call.is_script)
+        cache = machine.keyspace.library.scripts
+        return any(argv[0].upper().startswith(b"EVALSHA") and argv[1].lower() not in cache for argv in scripts)
+
+    def add_fetched(self, key_ref: KeyRef, pieces: Pieces) -> None:
+        assert self._exploration is not None
+        self._exploration.fetched[key_ref] = pieces
 
     def complete(self, answers: dict[int, Answer]) -> None:
         """Take the answers to a round, and replace the parts by those of the next. Raises CommandError."""
+        if self.must_restart:
+            return
         values = decode_values(answer.values for shard, answer in answers.items() if shard in self.queries)
-        exploration, time_ms = self._exploration, max(answer.outcome.time_ms for answer in answers.values())
+        exploration, time_ms = self._exploration, max((item.outcome.time_ms for item in answers.values()), default=0)
         has_expired = any(value.expire_at_ms is not None and value.expire_at_ms <= time_ms for value in values)
         if time_ms > self.at_ms and (has_expired or not self._is_stuck):  # a key named after the time needs it to stop
             self.at_ms, self._time_us = time_ms, self._machine.keyspace.library.time_us
         for shard, answer in answers.items():
             if exploration is not None and (replies := answer.outcome.replies) is not None:
-                exploration.tried[shard] = Tried(self.parts[shard].commands, replies, answer.outcome.time_ms)
+                changes = unpack_reply(replies[-1]) if self._hooks else ()
+                exploration.tried[shard] = Tried(self.parts[shard].commands, replies, answer.outcome.time_ms, changes)
         answers.clear()
         builder = PartsBuilder(self._transaction.database, self._shards)
         if exploration is None:
-            self._evaluate(
-                builder, within_limits({(item.database, item.key): item for item in values}, self._asked), None
-            )
+            within = within_limits({(item.database, item.key): item for item in values}, self._asked)
+            self._evaluate(builder, within, {}, None)
+            self.parts = builder.parts()
         else:
             exploration.add(self._asked, values)
-            self.value_bytes = sum(len(value.packed) for value in exploration.values.values())
             run = Run(exploration, self.at_ms)
             try:
-                self._evaluate(builder, exploration.values, run)
+                self._evaluate(builder, exploration.values, exploration.fetched, run)
             except CommandError:
                 if not run.has_guessed:
                     raise
-            exploration.findings.needs = run.used
+            exploration.findings.needs, self.to_fetch = run.used, [*run.to_fetch]
+            self.value_bytes += sum(len(value.packed) for value in exploration.values.values())
+            self.value_bytes += sum(map(run.size_of, {*exploration.fetched, *run.to_fetch} & exploration.values.keys()))
             if run.has_guessed:
                 self._plan_open_round(exploration, run, builder)
                 return
             exploration.clear()
-        self.parts, self.queries, self.is_final = builder.parts(), {}, True
+            self._set_parts(builder.parts())
+        self.queries, self.is_final = {}, True
 
-    def _evaluate(self, builder: PartsBuilder, values: Mapping[KeyRef, Value], run: Run | None) -> None:
-        inputs = Inputs(self.at_ms, self._time_us, self._seed, self._transaction.proto, self.is_despite_oom)
+    def _set_parts(self, parts: dict[int, Part]) -> None:
+        """Take the parts that a run with open rounds has built, and find the values that they need."""
+        self.parts, self.shipments, failures = parts, [], self._failures
+        for shard, part in parts.items():
+            restores = [argv for at, argv in enumerate(part.commands) if at in part.causes and argv[0] == b"RESTORE"]
+            self.shipments += filter(None, (self._large.get((shard, argv[3])) for argv in restores))
+            if restores or (self._hooks and (part.commands or failures)):
+                parts[shard] = replace(part, commands=[*part.commands, [HOOKS_RAN, self._hooks or b"", failures]])
+                failures = b""
+        self._large = {}
+
+    def _evaluate(
+        self, builder: PartsBuilder, values: Mapping[KeyRef, Value], fetched: Mapping[KeyRef, Pieces], run: Run | None
+    ) -> None:
+        transaction = self._transaction
+        has_request = transaction.session is not None or transaction.once is not None
+        inputs = Inputs(self.at_ms, self._time_us, self._seed, transaction.proto, self.is_despite_oom, has_request)
         last = max(self._computed, default=0)
         with closing(Evaluation(self._machine, self._resolver, builder, inputs, run)) as evaluation:
-            evaluation.load(values.values())
+            evaluation.load(values.values(), fetched)
+            self._large, self._failures, self.value_bytes = evaluation.replacements.shipments, b"", 0
 
             def step(at: int, call: Call | bytes) -> Step:
                 if isinstance(call, Call) and call.command is not None:
@@ -211,20 +257,34 @@ class TransactionPlan:
                 return _place(builder, call)
 
             self._steps = [*starmap(step, enumerate(self._calls))]
+            self.value_bytes = evaluation.replacements.held_bytes
+            self._failures = evaluation.failures.pack() if evaluation.failures.counts else b""
         self.result_bytes = evaluation.result_bytes
 
     def _plan_open_round(self, exploration: Exploration, run: Run, builder: PartsBuilder) -> None:
-        self.parts = {
-            shard: replace(part, commands=commands, causes={})
-            for shard, part in builder.parts().items()
-            if (commands := run.to_try(shard, part.commands))
-        }
+        self._failures = b""
+        self._set_parts(
+            {
+                shard: replace(part, commands=commands)
+                for shard, part in builder.parts().items()
+                if (commands := run.to_try(shard, part.commands))
+            }
+        )
         self._is_stuck = exploration.is_stuck(run)
         self._ask_for(run.wanted, () if self.only_reads else {key for _, key in run.wanted}, exploration.needs)
 
     def layout(self) -> bytes:
         """Return how to build the reply from those of the final parts (:mod:`.replies`)."""
         return encode_layout(self._steps, is_multi=self._transaction.is_multi)
+
+
+def _is_write(call: Call) -> bool:
+    return call.command is not None and call.command.write
+
+
+def _may_run_here(call: Call) -> bool:
+    assert call.command is not None
+    return call.is_script or (bool(call.keys) and call.command.group not in UNLOCKED_GROUPS)
 
 
 def _place(builder: PartsBuilder, call: Call | bytes) -> Step:

@@ -7,6 +7,7 @@ Such a command goes into its shard's part as it is, and its reply comes from the
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from typing import Final
 
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.sorting import SORTS, pattern_keys
@@ -19,7 +20,11 @@ from raftkv.server.shards.transactions.exploration import Run, RunEndedError
 from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.splitting import merge_listings
+from raftkv.server.shards.transactions.streaming import Stored
 from raftkv.server.shards.transactions.values import Detail, Need, part_query, stand_in
+
+_MOVES: Final = frozenset({"RENAME", "RENAMENX", "COPY"})
+"""The commands that store the value of their first key at their second, without looking into it."""
 
 
 def reply_to(ctx: Context, argv: Argv) -> Reply:
@@ -47,6 +52,10 @@ class RemoteValues:
         self._eventual, self._charge = eventual, charge
         self.writes: list[tuple[int, int]] = []
         """The shard and position of each write that has succeeded in its trial. The caller takes them."""
+        self.changed: dict[KeyRef, None] = {}
+        """The keys with hooks that those have changed. The caller takes them too."""
+        self.rolled_back: list[list[KeyRef]] = []
+        """The keys of the commands in a shard's part that were rolled back. They stay there, or their replies would be lost."""
 
     def _keys_of(self, call: Call) -> list[KeyRef]:
         return [key_ref for key_ref, _ in used_keys(call, self._ctx.keyspace)]
@@ -91,6 +100,7 @@ class RemoteValues:
     def _add(self, shard: int, database: int, argv: Argv, key_refs: list[KeyRef]) -> bytes | None:
         self._charge(argv)
         self._builder.add(shard, database, argv, all_or_nothing=True)
+        self._ctx.keyspace.on_rollback(self.rolled_back.append, key_refs)
         return self.run.reply_to_last(shard, self._builder.commands_of(shard), key_refs)
 
     def ask_shard(self, database: int, argv: Argv) -> Reply:
@@ -106,6 +116,9 @@ class RemoteValues:
             self.run.note_remote_write(used_keys(call, self._ctx.keyspace))
             if not isinstance(reply, CommandError):  # an error is the script's to handle
                 self.writes.append((shard, len(self._builder.commands_of(shard)) - 1))
+            if (changed := self.run.changed_by_last(shard)) is None:
+                changed = [] if reply is None else self._keys_of(call)[:1]
+            self.changed |= dict.fromkeys(changed)
         return reply
 
     def ask_all_shards(self, database: int, argv: Argv) -> Reply:
@@ -118,14 +131,18 @@ class RemoteValues:
             raise RunEndedError
         return merge_listings(argv, replies, self._ctx.rng)
 
-    def bring(self, call: Call) -> None:
-        """Provide what a command needs in order to run on the scratch keyspace: stand-ins, or else copies."""
+    def bring(self, call: Call) -> Stored | None:
+        """Provide what a command needs in order to run on the scratch keyspace: stand-ins, or else copies. If it moves a
+        stand-in, return the value that must take its place.
+        """
         assert call.command is not None
-        ctx, run, is_sort = self._ctx, self.run, call.command.name in SORTS
+        ctx, run, is_sort, origin = self._ctx, self.run, call.command.name in SORTS, None
         if not is_sort:
             check_computable(call)
         if self.has_any(call):
             needs = {ref: need for ref, need in needs_of(call, ctx.keyspace).items() if run.is_remote(ref)}
+            if call.command.name in _MOVES and run.unchanged(source := (call.database, call.keys[0])) is not None:
+                origin, needs[source] = Stored(source, call.command.name == "COPY"), Need(*source, Detail.EXISTENCE)
             run.require_whole([ref for ref, need in needs.items() if need.detail is Detail.WHOLE])
             for need in needs.values():
                 self._create_stand_in(need)
@@ -135,9 +152,15 @@ class RemoteValues:
             for key_ref in formed:
                 run.use(key_ref)
             run.require_whole(formed)
+        return origin
 
     def _create_stand_in(self, need: Need) -> None:
         self._ctx.db_index = need.database
+        if need.detail is Detail.EXISTENCE and (value := self.run.unchanged((need.database, need.key))) is not None:
+            self._ctx.db.set(need.key, b"")
+            if value.expire_at_ms is not None:
+                self._ctx.db.set_expiry(need.key, value.expire_at_ms)
+            return
         type_name = self.ask_shard(need.database, [b"TYPE", need.key])
         part = None if (query := part_query(need)) is None else self.ask_shard(need.database, query)
         reply_to(self._ctx, [b"DEL", need.key])

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -19,6 +19,7 @@ from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
+from raftkv.machine.shards.staged_values import Assembly
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import is_cold
@@ -31,14 +32,15 @@ if TYPE_CHECKING:
     from raftkv.machine.machine import StateMachine
 
 VALUE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The most that one transaction brings together, as :mod:`raftkv.store.sizes` counts it. The coordinator works on the
-values in one step, and must be done before the shards lose patience with its locks.
+"""The most that the answers to a transaction's rounds may hold, as :mod:`raftkv.store.sizes` counts it. From cluster
+version 11, further values are sent in pieces (:mod:`.streaming`).
 """
 VALUE_ELEMENTS_MAX: Final = 50_000
 """The most elements in those values. It is checked first, because counting bytes visits every element."""
 SMALL_BYTES_MAX: Final = 64 * 1024
 SMALL_ELEMENTS_MAX: Final = 1000
 """Up to these sizes, copying a value for a script costs less than a round in which its shard runs a command."""
+_SAMPLES: Final = 16
 _STREAM_ENTRY_ELEMENTS: Final = 4
 """What a stream entry counts, because RESTORE runs a command for each."""
 _ONE_OF_TYPE: Final[dict[str, Argv]] = {
@@ -86,7 +88,7 @@ class Value(Struct, array_like=True):
     expire_at_ms: int | None
     size: int
     elements: int
-    """What it counts towards the two limits."""
+    """What it counts towards the two limits. The size of a value that has stayed on its shard is an estimate."""
     stand_in: Argv
     """The command that creates the stand-in, or nothing for a whole value."""
     type_number: int = 0
@@ -98,8 +100,16 @@ class Value(Struct, array_like=True):
         return self.elements >= 0
 
 
-def _left_there(database: int, key: bytes, expire_at_ms: int | None) -> Value:
-    return Value(database, key, expire_at_ms, 0, -1, [])
+def _left_there(database: int, key: bytes, expire_at_ms: int | None, size: int) -> Value:
+    return Value(database, key, expire_at_ms, size, -1, [])
+
+
+def estimated_bytes(value: Any) -> int:
+    """Return about how much memory a value or its pieces take, without loading it or visiting all elements."""
+    if is_cold(value):
+        return int(value.size)
+    value_type = value_type_of(value)
+    return max(value_type.measure_memory(value, _SAMPLES), value_type.repeated_bytes(value))
 
 
 class _Total:
@@ -161,19 +171,23 @@ def within_limits(values: Mapping[KeyRef, Value], needs: Mapping[KeyRef, Need]) 
     total, kept = _Total(), dict(values)
     for key_ref, value in sorted(values.items(), key=lambda item: _is_optional(needs[item[0]])):
         if not value.is_here or (_is_optional(needs[key_ref]) and not total.has_room(value.size, value.elements)):
-            kept[key_ref] = _left_there(*key_ref, value.expire_at_ms)
+            kept[key_ref] = _left_there(*key_ref, value.expire_at_ms, value.size)
         else:
             total.add(value.key, value.size, value.elements)
     return kept
 
 
-def load_values(ctx: Context, values: Iterable[Value]) -> None:
-    """Store values in a scratch keyspace, except those that have expired since they were read."""
+def load_values(ctx: Context, values: Iterable[Value], fetched: Mapping[KeyRef, tuple[int, list[bytes]]]) -> None:
+    """Store values in a scratch keyspace, except those that have expired since they were read. ``fetched`` has the type
+    and the pieces of those that came separately.
+    """
     for value in values:
-        if not value.is_here:
+        if (found := fetched.get((value.database, value.key))) is None and not value.is_here:
             continue
         ctx.db_index = value.database
-        if value.stand_in:
+        if found is not None:
+            ctx.db.set(value.key, Assembly(*found).value)
+        elif value.stand_in:
             lookup(value.stand_in).function(ctx, value.stand_in)
         else:
             ctx.db.set(value.key, BY_NUMBER[value.type_number].unpack(value.packed))
@@ -190,7 +204,7 @@ def _read(db: Database, need: Need, total: _Total) -> Value:
     key = need.key
     if _is_optional(need):
         if not _may_be_copied(db, need, total):
-            return _left_there(need.database, key, db.expire_at(key))
+            return _left_there(need.database, key, db.expire_at(key), estimated_bytes(db.stored(key)))
     elif need.detail is not Detail.WHOLE:
         value_type = db.type_at(key)
         assert value_type is not None
@@ -199,11 +213,7 @@ def _read(db: Database, need: Need, total: _Total) -> Value:
     size, elements = _known_size(db, key)
     total.add(key, size, elements)
     value = db.get(key)
-    if _is_linked(db, value):
-        raise CommandError(
-            f"time series '{printable_arg(key)}' has a compaction rule, so it cannot be used together with keys of "
-            f"other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
-        )
+    check_unlinked(db, key, value)
     size += total.add(key, _bytes_of(key, value) - size)
     value_type = value_type_of(value)
     return Value(need.database, key, db.expire_at(key), size, elements, [], value_type.number, value_type.pack(value))
@@ -223,6 +233,15 @@ def _bytes_of(key: bytes, value: object) -> int:
 
 def _is_linked(db: Database, value: object) -> bool:
     return any(other in db for other in value_type_of(value).linked_keys(value))
+
+
+def check_unlinked(db: Database, key: bytes, value: object) -> None:
+    """Raise CommandError for a value that cannot leave its shard."""
+    if _is_linked(db, value):
+        raise CommandError(
+            f"time series '{printable_arg(key)}' has a compaction rule, so it cannot be used together with keys of "
+            f"other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
+        )
 
 
 def _may_be_copied(db: Database, need: Need, total: _Total) -> bool:

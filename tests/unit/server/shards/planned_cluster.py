@@ -1,19 +1,22 @@
 """Three state machines on which a plan runs directly, without two-phase commit."""
 
+from unittest import mock
+
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.slots import data_command, slot_keys
 from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.shards.transaction_orders import Outcome
+from raftkv.machine.shards.transaction_orders import HOOKS_RAN, Outcome, Prepare, Stage, TransactionId
 from raftkv.machine.transactions import ALL_OR_NOTHING
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.shards.transactions.exploration import Findings
-from raftkv.server.shards.transactions.messages import Answer
+from raftkv.server.shards.transactions.messages import Answer, Fetch
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.replies import assemble
 from raftkv.server.shards.transactions.request import Transaction
+from raftkv.server.shards.transactions.streaming import Pieces, Readers, Stored
 from raftkv.server.shards.transactions.values import read_values
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.slots import SLOTS, key_slot
@@ -21,6 +24,7 @@ from raftkv.versions import LATEST
 from tests.unit.machine.shard_machines import words
 
 SHARDS = (0, 1, 2)
+ID = TransactionId(b"test", 1, 0)
 
 
 def by_thirds(slot):
@@ -30,7 +34,8 @@ def by_thirds(slot):
 
 def execute(machine, now_ms, database, commands):
     group = Group(TXN, database, len(commands), encode_commands(commands))
-    return machine.apply(machine.index + 1, header(now_ms, LATEST) + encode_group(group))[0]
+    with mock.patch("raftkv.machine.machine.commands_in", return_value=commands):  # they may be effects
+        return machine.apply(machine.index + 1, header(now_ms, LATEST) + encode_group(group))[0]
 
 
 def keys_in(part):
@@ -68,6 +73,8 @@ class PlannedCluster:
         """Run the rounds before the final one. Return False if that takes another attempt."""
         locked, writers = {}, set()
         self.rounds = self.fetched_bytes = 0
+        for machine in self.machines:
+            machine.transactions.staged.drop(ID)
         while not plan.is_final:
             self.rounds += 1
             assert self.rounds < 200
@@ -82,16 +89,32 @@ class PlannedCluster:
                 findings.may_guess = False
                 return False
             self.fetched_bytes += sum(len(answer.values) for answer in answers.values())
-            self.now_ms = max(self.now_ms, *(answer.outcome.time_ms for answer in answers.values()))
+            self.now_ms = max([self.now_ms, *(answer.outcome.time_ms for answer in answers.values())])
             plan.complete(answers)
             if plan.must_restart:
                 return False
+            self.carry_values(plan)
         if self.rounds:
             assert plan.parts.keys() == locked.keys()
             for shard, part in plan.parts.items():
                 assert keys_in(part) <= locked[shard]
                 assert not writes(part) or shard in writers
         return True
+
+    def pieces_of(self, source):
+        if isinstance(source, Pieces):
+            return source
+        database, key = source.key_ref
+        readers = Readers(self.machines[self.owner(key_slot(key))])
+        batches = [*readers._begin(Fetch(ID, database, key, source.is_copy, 0))]
+        return Pieces(batches[0].type_number, [piece for batch in batches for piece in batch.pieces])
+
+    def carry_values(self, plan):
+        for key_ref in plan.to_fetch:
+            plan.add_fetched(key_ref, self.pieces_of(Stored(key_ref)))
+        for shard, name, size, source in plan.shipments:
+            type_number, pieces = self.pieces_of(source)
+            self.machines[shard].transactions.staged.add(Stage(ID, name, type_number, size, 0, pieces))
 
     def answer(self, plan, shard, part, delay_ms):
         machine, replies, values = self.machines[shard], None, b""
@@ -109,8 +132,14 @@ class PlannedCluster:
 
     def execute_part(self, shard, part, time_ms):
         assert {self.owner(key_slot(key)) for key in keys_in(part)} <= {shard}
-        commands = [*part.commands, [ALL_OR_NOTHING]] if part.all_or_nothing else part.commands
-        return execute(self.machines[shard], time_ms, part.database, commands) if part.commands else []
+        if not part.commands:
+            return []
+        effects = self.machines[shard].transactions._commands_of(Prepare(ID, 0, part, 2, 0, 0))
+        commands = [*effects, [ALL_OR_NOTHING]] if part.all_or_nothing else effects
+        results = execute(self.machines[shard], time_ms, part.database, commands)
+        if part.commands[-1][0] == HOOKS_RAN and isinstance(results, list):
+            results[-1] = [effect.changed for effect in effects]
+        return results
 
     def commit(self, plan, transaction):
         replies, savepoints = {}, [Savepoint(machine.keyspace) for machine in self.machines]

@@ -6,14 +6,12 @@ import pytest
 
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS
-from raftkv.protocol.decoder import ReplyParser
-from raftkv.server.shards import Transaction
-from raftkv.server.shards.tasks import Task
 from raftkv.server.shards.transactions import evaluation
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards import harness
 from tests.unit.server.shards.harness import World
+from tests.unit.server.shards.twin_world import direct, finish, key_on, owner, run, start
 
 START_JOB = """
 local id = redis.call('LPOP', KEYS[1])
@@ -32,43 +30,6 @@ def world():
     yield world
     world.wait(0.5)
     assert not any(group.machine.transactions.prepared for group in world.groups)
-
-
-def encoded(argv):
-    return [word if isinstance(word, bytes) else str(word).encode() for word in argv]
-
-
-def owner(world, key):
-    return world[world[0].state.map.owner(key_slot(encoded([key])[0]))]
-
-
-def direct(world, *argv):
-    return owner(world, argv[1]).run(argv)[0]
-
-
-def key_on(world, shard, prefix="key"):
-    return next(key for number in range(999) if owner(world, key := f"{prefix}{number}") is world[shard])
-
-
-def start(world, *commands, via=0, **fields):
-    """Start a transaction, and return the list that will hold its reply."""
-    outcome, control = [], world.node(via).control
-    transaction = Transaction(0, [*map(encoded, commands)], is_multi=len(commands) > 1, script_limit_s=60, **fields)
-
-    def done(reply, error):
-        outcome.append(error or ReplyParser().feed(reply)[0])
-
-    Task(control.replica.call_later, control.transactions.run(transaction), done)
-    return outcome
-
-
-def finish(world, outcomes):
-    world.until(lambda: all(outcomes), within_s=120)
-    return [reply for (reply,) in outcomes]
-
-
-def run(world, *commands, **fields):
-    return finish(world, [start(world, *commands, **fields)])[0]
 
 
 def entries(world):
@@ -302,13 +263,13 @@ def test_sort_patterns_reach_all_shards(world):
 
 
 def test_a_slow_script_commits_although_the_shards_lose_patience_once(world, monkeypatch):
-    run_script = evaluation.Evaluation._run_script
+    run_script = evaluation.Evaluation._run_with_calls
 
     def slowly(self, call):
         world.wait(4)
         return run_script(self, call)
 
-    monkeypatch.setattr(evaluation.Evaluation, "_run_script", slowly)
+    monkeypatch.setattr(evaluation.Evaluation, "_run_with_calls", slowly)
     assert run(world, ["EVAL", "return redis.call('INCR', 'count')", 2, key_on(world, 0), key_on(world, 1)]) == 1
 
 

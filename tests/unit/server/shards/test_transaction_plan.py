@@ -6,9 +6,9 @@ import pytest
 
 from chaos.fuzz.spilling import EagerTier
 from raftkv.errors import CommandError
-from raftkv.server.shards.transactions import evaluation, values
-from raftkv.server.shards.transactions.evaluation import RESULT_BYTES_MAX
+from raftkv.server.shards.transactions import replacements, values
 from raftkv.server.shards.transactions.plan import TransactionPlan
+from raftkv.server.shards.transactions.replacements import RESULT_BYTES_MAX
 from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX, VALUE_ELEMENTS_MAX, read_values
@@ -23,6 +23,12 @@ OK = b"+OK\r\n"
 @pytest.fixture
 def cluster():
     return PlannedCluster()
+
+
+@pytest.fixture
+def old():
+    """Below cluster version 11, values cannot be sent in pieces."""
+    return PlannedCluster(is_old=True)
 
 
 def plan_of(cluster, *lines):
@@ -280,43 +286,43 @@ def test_a_series_with_a_compaction_rule_stays_on_its_shard(cluster):
     assert "compaction rule" in refusal(cluster, "RENAME {a}avg b")
 
 
-def test_the_size_limit_covers_all_shards_and_does_not_count_overwritten_keys(cluster):
+def test_the_size_limit_covers_all_shards_and_does_not_count_overwritten_keys(old):
     half = bytes(VALUE_BYTES_MAX // 2 + 1)
-    cluster.run([b"MSET", b"a", half, b"d", half, b"b", half])
-    assert "hash tag" in refusal(cluster, "BITOP OR b a d")
-    assert "hash tag" in refusal(cluster, "BITOP OR d a b")
-    assert cluster.run("BITOP OR d b c") == b":%d\r\n" % len(half)
+    old.run([b"MSET", b"a", half, b"d", half, b"b", half])
+    assert "hash tag" in refusal(old, "BITOP OR b a d")
+    assert "hash tag" in refusal(old, "BITOP OR d a b")
+    assert old.run("BITOP OR d b c") == b":%d\r\n" % len(half)
 
 
 def repeated_names(size):
     return json.dumps([{"n" * 50_000: 1}] * (size // 50_000 + 1)).encode()
 
 
-def test_a_document_counts_with_the_names_that_its_text_repeats(cluster):
-    cluster.run([b"JSON.SET", b"a", b"$", repeated_names(5 * VALUE_BYTES_MAX)])
-    caught, peak = peak_of(pytest.raises, CommandError, cluster.run, "RENAME a b")
+def test_a_document_counts_with_the_names_that_its_text_repeats(old):
+    old.run([b"JSON.SET", b"a", b"$", repeated_names(5 * VALUE_BYTES_MAX)])
+    caught, peak = peak_of(pytest.raises, CommandError, old.run, "RENAME a b")
     assert "values to bring together" in str(caught.value)
     assert peak < VALUE_BYTES_MAX
     for key in b"a", b"b":
-        cluster.run([b"JSON.SET", key, b"$", repeated_names(VALUE_BYTES_MAX // 2)])
-    assert "values to bring together" in refusal(cluster, script("redis.call('SUNION', unpack(KEYS))", "a", "b"))
-    assert cluster.run("RENAME a b") == OK
+        old.run([b"JSON.SET", key, b"$", repeated_names(VALUE_BYTES_MAX // 2)])
+    assert "values to bring together" in refusal(old, script("redis.call('SUNION', unpack(KEYS))", "a", "b"))
+    assert old.run("RENAME a b") == OK
 
 
-def test_a_computed_document_that_repeats_names_is_refused_unwritten(cluster, monkeypatch):
-    cluster.run([b"JSON.SET", b"a", b"$", json.dumps([[0] * 20] * 5).encode()])
-    monkeypatch.setattr(evaluation, "payload", None)
+def test_a_computed_document_that_repeats_names_is_refused_unwritten(old, monkeypatch):
+    old.run([b"JSON.SET", b"a", b"$", json.dumps([[0] * 20] * 5).encode()])
+    monkeypatch.setattr(replacements, "payload", None)
     edits = [[b"JSON.SET", b"a", b"$[%d][*]" % at, b'{"%b":1}' % (b"n" * 100_000)] for at in range(5)]
-    assert f"exceed {RESULT_BYTES_MAX} bytes" in refusal(cluster, *edits, "RENAME a b")
+    assert f"exceed {RESULT_BYTES_MAX} bytes" in refusal(old, *edits, "RENAME a b")
 
 
-def test_a_value_with_too_many_elements_is_refused_unread(cluster, monkeypatch):
-    cluster.run([b"RPUSH", b"a", *[b""] * (VALUE_ELEMENTS_MAX + 1)])
+def test_a_value_with_too_many_elements_is_refused_unread(old, monkeypatch):
+    old.run([b"RPUSH", b"a", *[b""] * (VALUE_ELEMENTS_MAX + 1)])
     monkeypatch.setattr(values, "total_bytes", None)
     monkeypatch.setattr(type(LIST), "pack", None)
     with pytest.raises(CommandError, match=r"50000 elements.*hash tag"):
-        cluster.run("RENAME a b")
-    assert cluster.run("RPOPLPUSH a b") == b"$0\r\n\r\n"
+        old.run("RENAME a b")
+    assert old.run("RPOPLPUSH a b") == b"$0\r\n\r\n"
 
 
 @pytest.mark.parametrize(
@@ -327,8 +333,15 @@ def test_a_value_with_too_many_elements_is_refused_unread(cluster, monkeypatch):
         "local text = string.rep('x', 2^20) for i = 1, 9 do redis.pcall('SET', KEYS[1], text) end",
     ],
 )
-def test_what_a_script_adds_to_the_log_is_limited(cluster, code):
-    assert f"exceed {RESULT_BYTES_MAX} bytes" in refusal(cluster, script(code, "a", "b"))
+def test_what_a_script_adds_to_the_log_is_limited(old, code):
+    assert f"exceed {RESULT_BYTES_MAX} bytes" in refusal(old, script(code, "a", "b"))
+
+
+def test_a_script_may_return_more_than_it_may_add_to_the_log(cluster):
+    code = f"redis.call('SETRANGE', KEYS[1], {RESULT_BYTES_MAX}, 'x') return redis.call('GET', KEYS[1])"
+    assert len(cluster.run(script(code, "a", "b"))) > RESULT_BYTES_MAX
+    code = "local text = string.rep('x', 2^20) for i = 1, 9 do redis.pcall('SET', KEYS[1], text) end"
+    assert f"exceed {RESULT_BYTES_MAX} bytes" in refusal(cluster, script(code, "b", "c"))
 
 
 def test_a_damaged_query_is_an_error(cluster):

@@ -9,6 +9,7 @@ from chaos.fuzz import fixtures
 from chaos.fuzz.arguments import START_MS
 from chaos.fuzz.calls import Generator, data_commands
 from chaos.fuzz.contents import differences, live_contents
+from raftkv.access.scripts import as_unrestricted
 from raftkv.commands.slots import data_command
 from raftkv.errors import CommandError
 from raftkv.machine.machine import StateMachine
@@ -26,9 +27,12 @@ DATA = [argv for argv in DATA if argv[0] != b"TOPK.ADD"]
 DATA += [line.split() for line in (b"TS.ADD {t}series 5 1", b"RPUSH {t}list x y", b"SADD {t}set b c")]
 DATA += [line.split() for line in (b"XADD {t}stream * f v", b"XGROUP CREATE {t}stream g 0")]
 RANDOM = {"SPOP", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER", "VRANDMEMBER", "TOPK.ADD", "TOPK.INCRBY"}
-NOT_COMPARABLE = {*RANDOM, "OBJECT", "MEMORY", "XINFO", "TDIGEST.INFO"}
-"""The others describe how a value is stored, or what DUMP leaves out."""
-INEXACT_DUMPS = {"stream", "TDIS-TYPE"}
+NOT_COMPARABLE = {
+    *RANDOM,
+    "OBJECT",
+    "MEMORY",
+}
+"""The others describe how a value is stored."""
 REFUSED = {"TS.CREATERULE", "TS.DELETERULE", "HISTORY.AT", "HISTORY.REVERT"}
 WITH_KEYS = [
     command
@@ -62,18 +66,34 @@ end
 return seen
 """
 """Each key depends on the reply for the one before."""
+LIBRARY = b"""#!lua name=hooks
+redis.register_function('audit', function(keys, args)
+    if keys[1]:sub(1, 1) ~= '#' then
+        redis.call('SET', '#' .. keys[1], redis.call('RPUSH', '#log', table.concat(args, ' '):sub(1, 99)))
+    end
+end)
+redis.register_function('sometimes', function(keys, args)
+    if redis.call('LLEN', '#log') % 50 == 7 and #args % 2 == 1 then return redis.error_reply('not now') end
+end)
+"""
+HOOKS = [
+    [b"FUNCTION", b"LOAD", LIBRARY],
+    as_unrestricted(b"HOOK.ADD audit * AFTER audit".split()),
+    as_unrestricted(b"HOOK.ADD sometimes *s* BEFORE sometimes".split()),
+]
 REFUSALS = ("needs more than the values of its keys", "cannot name a stream twice")
 
 
 class Comparison:
-    def __init__(self, seed):
+    def __init__(self, seed, *, has_hooks=False):
         self.rng = Random(seed)
         self.generator = Generator(self.rng, extended=False)
         self.cluster = PlannedCluster(lambda slot: hash((slot, seed)) % len(SHARDS), START_MS)
         self.single = StateMachine(digest_interval=0)
-        self.cluster.on_all(INDEX)
-        execute(self.single, START_MS, 0, [INDEX])
-        self.slots = set()
+        for argv in [INDEX, *HOOKS * has_hooks]:
+            self.cluster.on_all(argv)
+            assert not isinstance(execute(self.single, START_MS, 0, [argv])[0], CommandError)
+        self.slots, self.has_hooks = set(), has_hooks
         self.spanning = Counter()
 
     def fill(self):
@@ -109,9 +129,9 @@ class Comparison:
     def check(self, commands, *, is_multi=False):
         proto, delay_ms = self.rng.choice((2, 3)), self.rng.choice((0, 0, 0, 1, 20))
         try:
-            has_script = any(argv[0] == b"EVAL" for argv in commands)
+            leaves_slots = self.has_hooks or any(argv[0] == b"EVAL" for argv in commands)
             reply = self.cluster.transact(
-                Transaction(0, commands, proto, is_multi), delay_ms, has_left_slots=has_script
+                Transaction(0, commands, proto, is_multi), delay_ms, has_left_slots=leaves_slots
             )
         except CommandError as error:
             if error.code == "EXECABORT":
@@ -133,17 +153,7 @@ class Comparison:
         for machine in self.cluster.machines:
             sharded |= live_contents(machine.keyspace, now_ms, slots)
         expected = live_contents(self.single.keyspace, now_ms, slots)
-        for database, key in differences(sharded, expected):
-            assert (database, key) in expected, (key, commands)
-            assert expected[database, key].type_name in INEXACT_DUMPS, (key, commands)
-            shard = self.cluster.machines[self.cluster.owner(key_slot(key))]
-            assert self.dump_and_restore(shard, database, key) == self.dump_and_restore(self.single, database, key)
-
-    def dump_and_restore(self, machine, database, key):
-        now_ms = self.cluster.now_ms
-        payload, at_ms = execute(machine, now_ms, database, [[b"DUMP", key], [b"PEXPIRETIME", key]])
-        execute(machine, now_ms, database, [[b"RESTORE", key, b"%d" % max(at_ms, 0), payload, b"REPLACE", b"ABSTTL"]])
-        return live_contents(machine.keyspace, now_ms, [key_slot(key)])[database, key]
+        assert not [*differences(sharded, expected)], commands
 
 
 @pytest.mark.parametrize("command", MULTI_KEY, ids=lambda command: command.name)
@@ -174,7 +184,7 @@ def sizes(request, monkeypatch):
 @pytest.mark.parametrize("seed", soak_after(3, range(scaled(100))))
 @pytest.mark.usefixtures("sizes")
 def test_random_transactions(seed):
-    comparison = Comparison(seed)
+    comparison = Comparison(seed, has_hooks=seed % 3 == 2)
     for _ in range(4):
         comparison.fill()
         for _ in range(40):
