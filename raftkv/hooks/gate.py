@@ -137,9 +137,9 @@ class HookGate:
         gate._shards, gate._failures, gate._queue = shards, failures, deque()
         return gate
 
-    def sees(self, key_ref: KeyRef) -> bool:
-        """Return whether a key has a hook that is shown commands."""
-        return bool(self._before.find(*key_ref) or self._after.find(*key_ref))
+    def may_see(self, key: bytes) -> bool:
+        """Return whether a key of this name has a BEFORE or AFTER hook in any database."""
+        return any(index.find(database, key) for index in (self._before, self._after) for database in index.prefixes)
 
     def set_hooks(self, hooks: Sequence[tuple[int, Hook]]) -> None:
         """Replace the hooks, which are given with their databases and in the order in which they run."""

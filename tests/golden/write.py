@@ -85,7 +85,7 @@ from raftkv.machine.modes import modes_group
 from raftkv.machine.plugins import PLUGINS, load_group
 from raftkv.machine.sessions import RENEW, RESULT, SENT, SESSIONS, Sessions
 from raftkv.machine.settings import configure_group
-from raftkv.machine.shards import orders
+from raftkv.machine.shards import orders, staged_values
 from raftkv.machine.shards import transaction_orders as two_phase
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
 from raftkv.machine.shards.slot_map import SlotRange
@@ -108,6 +108,7 @@ from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION, FULL_SEAR
 from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.rebuild import index_commands
 from raftkv.store.slots import key_slot
+from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import V4, V7, V8, V9, V10, V11
 
 HERE = Path(__file__).parent
@@ -439,6 +440,41 @@ def machine_with_kept_replies(records: bytes) -> StateMachine:
 def read_kept_replies(machine: StateMachine) -> Any:
     rows = *machine.sessions.packed(), *machine.blocked.packed()
     return [re.sub("x{100,}", "...", row) for row in (*map(repr, rows), *_transactions(machine))]
+
+
+def staged_entry() -> bytes:
+    """Return an entry of cluster version 11 with two parts that store values of other shards. One stays prepared."""
+    source = StateMachine()
+    source.apply(1, header(STAMP_MS, V11) + encode_group(plain_group([b"RPUSH", b"list", b"a", b"b"])))
+    value = source.keyspace[0].get(b"list")
+    kind, steps = value_type_of(value), list[two_phase.TransactionOrder]()
+    for number, keys in enumerate(([b"staged", b"packed"], [b"waiting", b"also"]), 1):
+        name = marked(two_phase.TransactionId(b"origin11", number, STAMP_MS))
+        payloads = staged_values.staged_payload(b"name"), staged_values.packed_payload(value)
+        commands = [
+            [b"RESTORE", key, b"0", item, b"REPLACE", b"ABSTTL"] for key, item in zip(keys, payloads, strict=True)
+        ]
+        causes = dict.fromkeys((0, 1), Cause(b"RENAME", [("g", b"rename_to")]))
+        part = two_phase.Part(0, [*commands, [two_phase.HOOKS_RAN, b"", b""]], causes=causes)
+        steps += [
+            two_phase.Prepare(name, 1, two_phase.Part(0, keys=keys, writes=True), 2, 1, 1200, two_phase.OPEN),
+            two_phase.Stage(name, b"name", kind.number, 100, 0, [*kind.split(value)]),
+            two_phase.Prepare(name, 1, part, 2, 1, 1200, 2, STAMP_MS),
+            *[two_phase.Commit(name)] * (number == 1),
+        ]
+    enlist = orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1")))))
+    return header(STAMP_MS, V11) + b"".join(map(encode_group, (enlist, *map(two_phase.transaction_group, steps))))
+
+
+def machine_with_staged_values(entry: bytes) -> StateMachine:
+    machine = StateMachine()
+    machine.apply(9, entry)
+    return machine
+
+
+def read_staged_values(machine: StateMachine) -> Any:
+    lists = {key.decode(): repr([*value]) for key, value in machine.keyspace[0].items()}
+    return [lists, *map(repr, machine.transactions.staged.all)]
 
 
 def write_transaction_snapshot(path: Path, version: int = V10) -> None:
@@ -775,6 +811,7 @@ def read_snapshot(path: Path) -> Any:
             for name, plugin in machine.plugins.by_name.items()
         },
         "lineage": json.loads(msgspec.json.encode(machine.lineage.current)) if machine.lineage.packed() else None,
+        "staged_values": machine.transactions.staged.all and read_staged_values(machine),
         "kept_replies": machine.blocked.unconfirmed_bytes and read_kept_replies(machine),
         "origins": machine.origins.last,
         "shards": _shard_state(machine),
@@ -982,6 +1019,7 @@ READERS = {
     "orders": read_shard_orders,
     "transactions": read_transaction_entry,
     "replies": lambda path: read_kept_replies(machine_with_kept_replies(path.read_bytes())),
+    "staged": lambda path: read_staged_values(machine_with_staged_values(path.read_bytes())),
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
 """The reader for each golden file, keyed by the first word of its name."""
@@ -1073,6 +1111,9 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"replies-{V11}", lambda path: path.write_bytes(kept)
     name = "snapshot-1-state-6-cluster-11-replies"
     yield name, lambda path: write_machine_snapshot(path, machine_with_kept_replies(kept))
+    yield f"staged-{V11}", lambda path: path.write_bytes(staged_entry())
+    name = "snapshot-1-state-6-cluster-11-staged"
+    yield name, lambda path: write_machine_snapshot(path, machine_with_staged_values(staged_entry()))
     name = "snapshot-1-state-6-cluster-11-branches"
     yield name, lambda path: write_machine_snapshot(path, machine_with_reserved_copies())
     name = "snapshot-1-state-6-cluster-11-relatives"

@@ -40,6 +40,7 @@ IN_CI = {
     ("lease", "evict"),
     ("lease", "flush"),
     ("lease in two rounds", "expire"),
+    ("large value", "snapshot"),
 }
 REPLICATED = ("two shards", "two rounds", "session")
 """The kinds that the soak also runs on shards of three nodes. In CI, ``test_shards.py`` runs transactions on those."""

@@ -42,6 +42,7 @@ from raftkv.machine.shards.transaction_orders import Confirm, Forget, Transactio
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.disk import alarm_group
 from raftkv.server.shards import Change, MoveSlots, Transaction
+from raftkv.store.pieces import PIECE_BYTES
 from raftkv.store.slots import key_slot
 
 SHARDS: Final = 3
@@ -63,7 +64,7 @@ class Kind(NamedTuple):
     """A kind of transaction. The last of its ``shards`` decides. Shard 1 coordinates, unless a session prevents that."""
 
     shards: tuple[int, ...]
-    form: Literal["multi", "watch", "script", "rename", "lease", "lease script", "reads"]
+    form: Literal["multi", "watch", "script", "rename", "large rename", "lease", "lease script", "reads"]
     retry: Retry = "never"
 
 
@@ -82,6 +83,7 @@ KINDS: Final = {
     "lease": Kind((0, 2), "lease"),
     "lease in two rounds": Kind((0, 2), "lease script"),
     "reads": Kind((0, 2), "reads"),
+    "large value": Kind((2, 0), "large rename", "once"),
 }
 ROLES: Final = ("coordinator", "participant", "decider")
 FAULTS: Final = (*(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES), "cancel coordinator")
@@ -91,6 +93,7 @@ INTERRUPTIONS: Final = {
     "rename": FAULTS + DELAYS,
     **dict.fromkeys(("lease", "lease script"), ("expire", "evict", "flush")),
     "reads": (*FAULTS, *DELAYS, "write", "rival", "stall"),
+    "large rename": (*FAULTS, "late", "orphan", "snapshot", "alarm"),
 }
 """By form. All but the faults delay a step, and use the time for what their names say. An orphan is a late step whose
 coordinator is dead. In a stall, it is paused while the keys are written.
@@ -221,7 +224,7 @@ class CrashMatrix(ShardedSimulation):
     def _begin(self) -> Callable[[], None]:
         """Start the transaction, and return its check."""
         client, kind, keys = self._client, self._kind, self._keys
-        if kind.form == "rename":
+        if "rename" in kind.form:
             return self._begin_rename()
         if "lease" in kind.form:
             return self._begin_lease()
@@ -240,6 +243,7 @@ class CrashMatrix(ShardedSimulation):
 
     def _begin_rename(self) -> Callable[[], None]:
         (source, target), replies, done = self._keys, list[Any](), self._expect()
+        offset = PIECE_BYTES if self._kind.form == "large rename" else 0  # which makes two Stage orders
 
         def on_reply(reply: Any) -> None:
             replies.append(reply)
@@ -250,11 +254,14 @@ class CrashMatrix(ShardedSimulation):
             self._client.transact(transaction, self._kind.retry, on_reply)
 
         def check() -> None:
-            found = [*replies, *(self.query(0, key, [b"GET", key]) for key in (source, target))]
-            if found not in (["OK", None, b"1"], [b"OK", None, b"1"]):
+            found = [
+                *replies,
+                *(self.query(0, key, [b"GETRANGE", key, b"%d" % offset, b"-1"]) for key in (source, target)),
+            ]
+            if found not in (["OK", b"", b"1"], [b"OK", b"", b"1"]):
                 raise Violation("applied twice or lost", f"the reply to RENAME, its source and its target are {found}")
 
-        self._client.write([[b"SET", source, b"1"]], rename)
+        self._client.write([[b"SETRANGE", source, b"%d" % offset, b"1"]], rename)
         return check
 
     def _begin_lease(self) -> Callable[[], None]:

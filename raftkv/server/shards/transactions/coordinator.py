@@ -84,8 +84,8 @@ TRANSFER_S_MAX: Final = 2.0
 RENEW_S: Final = PATIENCE_MS / 4000
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
-STAGED_SHARE: Final = 8
-"""Storing or computing with a value that has arrived takes this much less time than its size suggests."""
+VALUE_SHARE: Final = 4
+"""A value that is carried separately counts this fraction of its size, for storing it or computing with it."""
 _NO_LAYOUT: Final = constant_layout(b"")
 """Is logged if no retry can ask for the reply."""
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
@@ -410,7 +410,7 @@ class TransactionCoordinator:
             plan.complete(answers)
             attempt.timeouts.on_run(took_s := clock.monotonic() - started)
             size = sum(_size_of(part.commands) for part in plan.parts.values())
-            size += sum(shipment.size for shipment in plan.shipments) // STAGED_SHARE
+            size += max(plan.value_bytes, sum(shipment.size for shipment in plan.shipments)) // VALUE_SHARE
             attempt.extra_s = max(attempt.extra_s, base_s + took_s + size / BYTES_PER_S)
             attempt.used.clear()
             if 0 < attempt.allowance < max(plan.result_bytes // 2, plan.value_bytes, len(plan.layout())):
@@ -450,7 +450,6 @@ class TransactionCoordinator:
                 pieces += batch.pieces
                 await self._keep_locks(attempt, plan)
             plan.add_fetched(key_ref, Pieces(batch.type_number, pieces))
-            attempt.extra_s += plan.value_bytes / STAGED_SHARE / BYTES_PER_S / len(plan.to_fetch)
         for shard, name, size, source in plan.shipments:
             if (shard, name) not in attempt.staged:
                 attempt.staged.add((shard, name))

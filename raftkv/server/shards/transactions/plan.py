@@ -122,11 +122,12 @@ class TransactionPlan:
 
     def _has_hooks_to_run(self, calls: list[Call]) -> bool:
         """Return whether a write is divided among shards, none of which could then show it to a hook as it is."""
-        keyspace, writes = self._machine.keyspace, [call for call in calls if _is_write(call)]
-        if (hooks := HookTable.find(keyspace)) is None or not all(map(_may_run_here, writes)):
+        if (hooks := HookTable.find(self._machine.keyspace)) is None:
+            return False
+        if not all(map(_may_run_here, writes := [*filter(_is_write, calls)])):
             return False
         is_divided = any(len(set(call.shards)) > 1 for call in writes)
-        return is_divided and any(hooks.gate.sees(ref) for call in writes for ref, _ in used_keys(call, keyspace))
+        return is_divided and any(hooks.gate.may_see(key) for call in writes for key in call.keys)
 
     def _at(self, positions: Iterable[int]) -> list[Call]:
         return [call for at in sorted(positions) if isinstance(call := self._calls[at], Call)]
