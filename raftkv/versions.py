@@ -118,6 +118,8 @@ HEALTH_PERMITS: Final = since(V11)
 """The leader applies the rules of health before it grants a restart permit."""
 EVENTUAL_CHUNKED_SNAPSHOTS: Final = since(V11)
 """Eventual databases use file format 5."""
+PLACED_KEYS: Final = since(V11)
+"""An operator may place a key prefix or a database on one shard."""
 PORTABLE_ARITHMETIC: Final = since(V11)
 """Scripts give the same results on every processor and with every C library."""
 RUNNING_HASH: Final = since(V11)

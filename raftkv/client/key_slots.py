@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv.client.block_timeouts import stream_option_index
 from raftkv.client.command_table import FIRST_KEY_AT, LAST_KEY_AND_STEP, NUMKEYS_AT
-from raftkv.protocol.slots import SLOTS, key_slot
+from raftkv.protocol.slots import SLOTS, SlotOf, key_slot
 
 _OPTIONS_AT: Final = {b"SORT": 2, b"GEORADIUS": 6, b"GEORADIUSBYMEMBER": 5}
 """For each command that can store its result, the index of its first option."""
@@ -28,15 +28,16 @@ def finds_keys(argv: Sequence[bytes]) -> bool:
     return name in SCRIPTS or (name in {b"SORT", b"SORT_RO"} and any(b"*" in word for word in argv[2:]))
 
 
-def slots_of(commands: Iterable[Sequence[bytes]]) -> set[int]:
-    """Return the slots that ``commands`` concern."""
+def slots_of(commands: Iterable[Sequence[bytes]], placed: SlotOf = key_slot) -> set[int]:
+    """Return the slots that ``commands`` concern. ``placed`` returns the slot of a key, but not of a channel."""
     slots: set[int] = set()
     for argv in commands:
         name = argv[0].upper()
+        slot_of = key_slot if name == b"SPUBLISH" else placed
         if 0 < (at := _ONE_KEY_AT.get(name, 0)) < len(argv):
-            slots.add(key_slot(argv[at]))
+            slots.add(slot_of(argv[at]))
         elif name != b"CLUSTER":
-            slots.update(map(key_slot, keys_of(argv)))
+            slots.update(map(slot_of, keys_of(argv)))
         elif len(argv) > 2 and argv[1].upper() in {b"COUNTKEYSINSLOT", b"GETKEYSINSLOT"}:
             with suppress(ValueError):
                 slots.add(int(argv[2]) % SLOTS)

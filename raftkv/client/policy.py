@@ -68,7 +68,6 @@ from raftkv.errors import (
 )
 from raftkv.protocol.command_encoder import encode_commands
 from raftkv.protocol.decoder import ResponseError
-from raftkv.protocol.slots import key_slot
 from raftkv.routing.delivery import Failure, Next
 from raftkv.routing.retries import Retries
 from raftkv.routing.slots import Redirect, parse_redirect
@@ -476,8 +475,8 @@ class Policy:
             is_from_session = not is_queueing and (code == "MOVED" or not request.whole_keyspace)
             if self.topology.sharded and is_from_session and is_stored_refusal(reply):
                 request.start_anew_after(Failure.STORED_REFUSAL)
-        elif code == "CROSSSLOT" and not request.whole_keyspace and request.crosses_slots:
-            budget.last_error = reply  # the cluster has become sharded, and any session has stored this refusal
+        elif code == "CROSSSLOT" and not request.whole_keyspace and request.may_have_crossed_slots:
+            budget.last_error = reply  # the cluster is sharded now, or has lost a rule; any session has stored this
             shard.setbacks += 1
             shard.nodes.check_soon()
             request.start_anew_after(Failure.STORED_REFUSAL)
@@ -635,6 +634,7 @@ class Policy:
                 router = self._router(budget)
                 if (error := (yield from router.refresh())) is not None:
                     raise error
+                request.place(self.topology.slot_of)
                 shard = router.owner(request)
                 request.whole_keyspace = request.crosses_slots and not self.topology.eventual
             address, timeout_s = shard.nodes.pick(), self.options.attempt_timeout_s
@@ -656,7 +656,8 @@ class Policy:
         leaves the connection without watches.
         """
         if self.topology.sharded and watched and not self.topology.eventual:
-            slots = {*map(key_slot, watched)}
+            slots = {*map(self.topology.slot_of, watched)}
+            request.place(self.topology.slot_of)
             if request.atomic and request.spans_shards:
                 if not self.topology.has_transactions:
                     request.finish(CrossSlotError(NOT_IN_TRANSACTION))

@@ -15,6 +15,7 @@ from raftkv.client.key_slots import SCRIPTS, finds_keys, slots_of
 from raftkv.client.nodes import STATUS
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
+from raftkv.protocol.slots import SlotOf, key_slot
 from raftkv.routing.delivery import Delivery, Failure, Next
 
 OUTSTANDING_MAX: Final = 1024
@@ -82,6 +83,7 @@ class Request(Delivery):
     """When the command's timeout ends, once it has been sent."""
     known_slots: set[int] | None = None
     """The value of :attr:`slots`, once a sharded cluster has made it matter."""
+    slot_of: SlotOf = key_slot
     may_cross_slots: bool = True
     whole_keyspace: bool = False
     """Whether it is sent between RAFT.KEYSPACE ALL and SHARD, so that its node runs it on all shards that it needs."""
@@ -103,13 +105,23 @@ class Request(Delivery):
     def slots(self) -> set[int]:
         """The slots of the keys."""
         if self.known_slots is None:
-            self.known_slots = slots_of(self.commands)
+            self.known_slots = slots_of(self.commands, self.slot_of)
         return self.known_slots
+
+    def place(self, slot_of: SlotOf) -> None:
+        """Adopt the client's placement rules. A request in doubt is repeated as it was sent."""
+        if slot_of is not self.slot_of and not self.in_doubt:
+            self.slot_of, self.known_slots = slot_of, None
 
     @property
     def crosses_slots(self) -> bool:
         """Whether a sharded cluster is to run the request as a transaction across slots."""
         return len(self.slots) > 1 and self.may_cross_slots
+
+    @property
+    def may_have_crossed_slots(self) -> bool:
+        """Whether it would be such a transaction, with the client's placement rules or without any."""
+        return self.crosses_slots or (self.may_cross_slots and len(slots_of(self.commands)) > 1)
 
     @property
     def finds_keys(self) -> bool:

@@ -67,6 +67,8 @@ class Router:
                 for request in waiting:
                     request.reject(error)
                 return
+            for request in waiting:
+                request.place(self._topology.slot_of)
             if waiting[0].spans_shards:
                 yield from self._span(waiting[0])
             elif len(waiting) > 1 and len(scripts := [*takewhile(self._may_join, waiting[:SCRIPTS_TOGETHER_MAX])]) > 1:
@@ -99,6 +101,8 @@ class Router:
             return self._topology.owner(*slots)
         if slots:  # shards are locked in ascending order, so the last one can lock and decide in one log entry
             return max(map(self._topology.owner, slots), key=lambda shard: shard.number)
+        if request.is_script and (slot := dict(self._topology.placed).get(b"")) is not None:  # its database is placed
+            return self._topology.owner(slot)
         home = self._topology.home
         return home if home.has_slots or request.kind is not RequestKind.WRITE else self._topology.first
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftkv.client.nodes import Nodes
 from raftkv.client.requests import Session
+from raftkv.protocol.slots import PlacedPrefixes, slot_function
 from raftkv.routing.slots import owner_table
 
 READ_MAP: Final = [b"RAFT.SLOTS"]
@@ -54,6 +55,9 @@ class Topology:
         self.sharded = False
         self.eventual = False
         """Whether the client's database is eventual, and therefore lives on shard 0."""
+        self.placed: PlacedPrefixes = ()
+        """The placement rules of the client's database."""
+        self.slot_of = slot_function(self.placed)
         self._cluster = b""
         """The id of the sharded cluster, once a node has named it."""
         self._incarnations: dict[int, bytes] = {}
@@ -152,6 +156,8 @@ class Topology:
                     shard.nodes = nodes
                 shard.retired, shard.has_slots = shard.retired or bool(retired), number in numbers
             self.shards, self.eventual = shards, bool(reply[b"eventual"])
+            if (placed := tuple(map(tuple, reply.get(b"placed", ())))) != self.placed:
+                self.placed, self.slot_of = placed, slot_function(placed)
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)
                 if self.eventual and self.home is self.first and address:  # any node accepts writes, so stay there

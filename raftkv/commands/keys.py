@@ -351,6 +351,7 @@ def check_swap(ctx: Context, first: int, second: int) -> None:
             raise LimitError(
                 "a sharded cluster can swap only databases that have the same JSON indexes and search indexes"
             )
+    ctx.keyspace.placement.check_together(first, second)
     for number in (first, second):
         check_may_swap(ctx.keyspace, number)
 

@@ -242,6 +242,7 @@ class Context(msgspec.Struct, eq=False):
         """Return a database that a command names. Raises CommandError."""
         if self.unlocked_reads is not None:  # databases may be added before the commit
             self.unlocked_reads.read(b"SELECT", lambda: self.keyspace[index].eventual)
+        self.keyspace.placement.check_together(self.db_index, index)
         return self.keyspace[index]
 
     def time_together(self) -> Watchdog | None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, Route
 from raftkv.errors import CommandError, LimitError
+from raftkv.protocol.slots import PlacedPrefixes, SlotOf, slot_function
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
@@ -61,6 +63,11 @@ def slot_keys(command: Command | None, argv: Argv) -> list[bytes]:
     return argv[1:2] if len(argv) == 3 and argv[0].upper() == b"SPUBLISH" else []
 
 
+def slots_of(command: Command | None, keys: Iterable[bytes], slot_of: SlotOf) -> list[int]:
+    """Return the slots of a command's keys. A channel belongs to no database, so it is never placed."""
+    return [*map(key_slot if command is None or command.group == "pubsub" else slot_of, keys)]
+
+
 def writes_all_shards(command: Command) -> bool:
     """Return whether a data command changes whole databases, as FLUSHDB does."""
     return command.write and command.routing is not None and command.routing.route is Route.ALL_SHARDS
@@ -91,12 +98,13 @@ def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
         raise LimitError(f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code)
 
 
-def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: int | None) -> None:
+def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: int | None, database: int) -> None:
     """Refuse a call without keys, by a script in ``slot``, unless the keys of other shards cannot matter to it."""
     assert keyspace.slot_states is not None
     if command.routing is ANY_SHARD or command.key_finder is not None or "noscript" in command.flags:
         return  # the last two fail by themselves
-    if FOREIGN not in keyspace.slot_states or _is_confined(_matched_prefix(command, argv), slot):
+    placed = keyspace.placement.prefixes_in(database) if command.name in READS_ALL_KEYS else ()
+    if FOREIGN not in keyspace.slot_states or _is_confined(_matched_prefix(command, argv), slot, placed):
         return
     raise LimitError(
         f"{command.full_name} in a script would miss the keys of other shards; send it outside transactions and "
@@ -126,21 +134,24 @@ def _matched_prefix(command: Command, argv: Argv) -> bytes:
     return _GLOB_SYNTAX.split(pattern, 1)[0]
 
 
-def _is_confined(prefix: bytes, slot: int | None) -> bool:
+def _is_confined(prefix: bytes, slot: int | None, placed: PlacedPrefixes) -> bool:
     """Return whether every key that begins with ``prefix`` is in ``slot``."""
+    for start, own in placed:
+        if prefix.startswith(start) or start.startswith(prefix):
+            return own == slot and prefix.startswith(start)
     has_tag = 0 < prefix.find(b"{") + 1 < prefix.find(b"}", prefix.find(b"{") + 1)
     return has_tag and key_slot(prefix) == slot
 
 
-def leaves_slot(pattern: bytes, key: bytes) -> bool:
+def leaves_slot(pattern: bytes, key: bytes, placed: PlacedPrefixes = ()) -> bool:
     """Return whether a pattern of SORT can form a key outside the slot of ``key``."""
     prefix, star, _ = pattern.partition(b"\0")[0].partition(b"*")
-    return bool(star) and not _is_confined(prefix, key_slot(key))
+    return bool(star) and not _is_confined(prefix, slot_function(placed, key_slot)(key), placed)
 
 
-def check_pattern(option: str, pattern: bytes, key: bytes) -> None:
+def check_pattern(option: str, pattern: bytes, key: bytes, placed: PlacedPrefixes) -> None:
     """Refuse a pattern of SORT unless every key that it can form is in the slot of ``key``."""
-    if leaves_slot(pattern, key):
+    if leaves_slot(pattern, key, placed):
         raise CommandError(
             f"{option} option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots; "
             "begin the pattern with the hash tag of the sorted key, as in {user:1}:weight:*"

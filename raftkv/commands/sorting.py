@@ -266,9 +266,9 @@ def _check_stored_bytes(_ctx: Context, found: Sequence[bytes | None]) -> None:
 def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     options = _parse(argv[2:], may_store=may_store)
     if ctx.keyspace.slot_states is not None:
-        check_pattern("BY", options.by or b"", argv[1])
+        check_pattern("BY", options.by or b"", argv[1], ctx.db.placed)
         for pattern in options.get:
-            check_pattern("GET", pattern, argv[1])
+            check_pattern("GET", pattern, argv[1], ctx.db.placed)
     value = ctx.db.get(argv[1])
     if value is not None and type_name(value) not in _SORTABLE:
         raise WrongTypeError

@@ -34,6 +34,7 @@ typedef struct {
     int needs_objects;   /* whether any of `changed_keys`, `awaited`, `expiring_hashes` and `ledger` is set */
     Ledger *ledger;      /* NULL: memory is not limited */
     const char *slot_states; /* SLOTS bytes; NULL: the cluster is not sharded */
+    PyObject *placed;        /* tuple of the placement rules (prefixes.h); NULL if none */
     long long now_ms;
     Py_ssize_t size_change;
     Replies replies;

@@ -6,14 +6,15 @@
 #include "savepoints.h"
 
 enum { BUCKETS, ORDER, DIRTY, KEYSPACE, WATCHED, ON_CHANGE, COLLECTIONS, AWAITED, LEDGER, HASHES, FILTER, BASE, OF_DATABASE };
-enum { NOW_MS, SLOT_STATES, SAVEPOINT, OF_KEYSPACE };
+enum { NOW_MS, SLOT_STATES, SAVEPOINT, PLACEMENT, OF_KEYSPACE };
 enum { ARG_DATABASE, ARG_CHANGED_KEYS, ARG_SLOT_STATES, ARG_WRITES, ARG_ROOM, ARG_COUNT };
 
 static Attribute of_database[OF_DATABASE] = {
     {.name = "_buckets"},    {.name = "_by_deadline"}, {.name = "_dirty"}, {.name = "_keyspace"},        {.name = "watched"},    {.name = "on_change"},
     {.name = "collections"}, {.name = "awaited"},      {.name = "ledger"}, {.name = "_expiring_hashes"}, {.name = "key_filter"}, {.name = "_base"},
 };
-static Attribute of_keyspace[OF_KEYSPACE] = {{.name = "now_ms"}, {.name = "slot_states"}, {.name = "savepoint"}};
+static Attribute of_keyspace[OF_KEYSPACE] = {{.name = "now_ms"}, {.name = "slot_states"}, {.name = "savepoint"}, {.name = "placement"}};
+static Attribute rules_of_placement = {.name = "rules"};
 
 /* Return false on an exception. */
 static inline int borrow_all(Attribute *attributes, PyObject *object, PyObject **values, int count)
@@ -32,6 +33,10 @@ static int finish_parts(PyObject **parts, PyObject *database)
 {
     PyObject *savepoint = parts[PART_SAVEPOINT];
     if (!(parts[PART_EVENTUAL] = PyObject_GetAttr(database, name_eventual)))
+        return 0;
+    if (PyObject_IsTrue(parts[PART_PLACED])) /* without rules, it is the empty tuple already */
+        Py_SETREF(parts[PART_PLACED], PyObject_GetAttr(database, name_placed));
+    if (!parts[PART_PLACED])
         return 0;
     if (parts[PART_FILTERED] != Py_None)
         Py_SETREF(parts[PART_FILTERED], PyObject_GetAttr(parts[PART_FILTERED], name_prefixes));
@@ -65,7 +70,8 @@ PyObject *database_parts(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     parts[PART_FILTERED] = Py_NewRef(db[FILTER]);
     parts[PART_BASE] = Py_NewRef(db[BASE]);
     parts[PART_SAVEPOINT] = Py_NewRef(keyspace[SAVEPOINT]);
-    if (!finish_parts(parts, args[ARG_DATABASE]))
+    parts[PART_PLACED] = get_attribute(keyspace[PLACEMENT], &rules_of_placement);
+    if (!parts[PART_PLACED] || !finish_parts(parts, args[ARG_DATABASE]))
         Py_CLEAR(result);
     return result;
 }

@@ -18,7 +18,7 @@ _SIZE_MAX: Final = 2**31 - 1
 
 
 def split_by_shard(
-    data: bytes, count: int, owners: array[int], table: dict[bytes, int]
+    data: bytes, count: int, owners: array[int], table: dict[bytes, int], placed: tuple[tuple[bytes, int], ...] = ()
 ) -> tuple[bytes, list[Part]] | None:
     """Split ``count`` canonical commands by the owner of each one's keys. Return the index of each command's
     part, as 16-bit numbers, and the parts. Return None if a command has no key that the table can find, or
@@ -26,7 +26,8 @@ def split_by_shard(
 
     ``owners`` has a 16-bit shard number for each slot. ``table`` maps an upper-case name to ``first | step << 8 |
     last << 16``: the positions of its keys, where a step of 0 means one key, and a last position of 0 means no end. A
-    negative value is the position of a key count, which the keys follow.
+    negative value is the position of a key count, which the keys follow. ``placed`` has the key prefixes that have
+    a slot of their own.
     """
     order, at = array("H"), 0
     parts: dict[int, tuple[int, list[bytes]]] = {}
@@ -34,7 +35,7 @@ def split_by_shard(
     if count < 1 or len(commands) < count or end < len(data):
         return None
     for argv in commands:
-        slots = {*map(_slot_of, _keys_at(argv, table.get(argv[0].upper(), 0)))}
+        slots = {_slot_of(key, placed) for key in _keys_at(argv, table.get(argv[0].upper(), 0))}
         if len(slots) != 1:
             return None
         index, members = parts.setdefault(owners[slots.pop()], (len(parts), []))
@@ -91,6 +92,9 @@ def advance_replies(data: bytes | bytearray, at: int, missing: int) -> tuple[int
     return at, missing
 
 
-def _slot_of(key: bytes) -> int:
+def _slot_of(key: bytes, placed: tuple[tuple[bytes, int], ...]) -> int:
+    for prefix, slot in placed:
+        if key.startswith(prefix):
+            return slot
     tag, closed, _ = key.partition(b"{")[2].partition(b"}")
     return crc_hqx(tag if tag and closed else key, 0) & 0x3FFF

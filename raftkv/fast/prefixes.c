@@ -1,4 +1,5 @@
 #include "prefixes.h"
+#include "key_table.h"
 #include "module.h"
 
 inline int matches_prefix(const Arg *key, PyObject *prefixes)
@@ -23,6 +24,29 @@ inline int matches_prefix(const Arg *key, PyObject *prefixes)
             low = middle + 1;
     }
     return 0;
+}
+
+inline int are_placed_prefixes(PyObject *placed)
+{
+    for (Py_ssize_t i = 0; PyTuple_CheckExact(placed) && i < PyTuple_GET_SIZE(placed); i++) {
+        PyObject *pair = PyTuple_GET_ITEM(placed, i);
+        int beyond;
+        if (!PyTuple_CheckExact(pair) || PyTuple_GET_SIZE(pair) != 2 || !PyBytes_CheckExact(PyTuple_GET_ITEM(pair, 0)) ||
+            !PyLong_CheckExact(PyTuple_GET_ITEM(pair, 1)) ||
+            (unsigned long)PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(pair, 1), &beyond) >= SLOTS)
+            return 0;
+    }
+    return PyTuple_CheckExact(placed);
+}
+
+inline int placed_slot(const Arg *key, int slot, PyObject *placed)
+{
+    for (Py_ssize_t i = 0; placed && i < PyTuple_GET_SIZE(placed); i++) {
+        PyObject *pair = PyTuple_GET_ITEM(placed, i), *prefix = PyTuple_GET_ITEM(pair, 0);
+        if (PyBytes_GET_SIZE(prefix) <= key->size && !memcmp(key->at, PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix)))
+            return (int)PyLong_AsLong(PyTuple_GET_ITEM(pair, 1));
+    }
+    return slot;
 }
 
 PyObject *key_has_prefix(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)

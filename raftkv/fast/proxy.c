@@ -1,6 +1,7 @@
 /* Splits pipelines by shard and merges their replies, without parsing either; plain_proxy.py defines the results. */
 #include "database.h"
 #include "module.h"
+#include "prefixes.h"
 #include "replies.h"
 
 enum { SLOT_COUNT = 16384, ROUTED_NAME_BYTES_MAX = 32 };
@@ -44,7 +45,7 @@ static long key_count(const Arg *word)
 }
 
 /* Consume a command, and return the slot of all its keys or -1. `name` and `position` cache the last lookup. */
-static int read_routed(const char **at, const char *end, PyObject *table, Arg *name, long *position)
+static int read_routed(const char **at, const char *end, PyObject *table, PyObject *placed, Arg *name, long *position)
 {
     Py_ssize_t words = read_number(at, end, '*', end - *at), next, step, last;
     Arg word;
@@ -67,7 +68,7 @@ static int read_routed(const char **at, const char *end, PyObject *table, Arg *n
             next = i + 1;
             last = i + key_count(&word);
         } else if (i == next && i <= last) {
-            int own = slot_of(&word);
+            int own = placed_slot(&word, slot_of(&word), placed);
             if (slot >= 0 && own != slot)
                 return -1;
             slot = own;
@@ -108,25 +109,27 @@ PyObject *split_by_shard(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Py_buffer data, owners;
     Py_ssize_t count, done = 0;
-    PyObject *table, *result = NULL;
+    PyObject *table, *placed = NULL, *result = NULL;
     Routed *commands = NULL;
     Part *parts = NULL;
     Arg name = {NULL, -1};
     long position = 0;
     const char *p, *end;
     int used = 0;
-    if (!PyArg_ParseTuple(args, "y*ny*O!", &data, &count, &owners, &PyDict_Type, &table))
+    if (!PyArg_ParseTuple(args, "y*ny*O!|O", &data, &count, &owners, &PyDict_Type, &table, &placed))
         return NULL;
     p = data.buf;
     end = p + data.len;
     if (owners.len != SLOT_COUNT * (Py_ssize_t)sizeof(uint16_t))
         PyErr_SetString(PyExc_ValueError, "owners must hold 16384 numbers of 16 bits");
+    else if (placed && !are_placed_prefixes(placed))
+        PyErr_SetString(PyExc_TypeError, "placed must be a tuple of (prefix, slot)");
     else if (count > 0 && count <= data.len &&
              (!(commands = PyMem_New(Routed, count)) || !(parts = PyMem_New(Part, Py_MIN(count, SLOT_COUNT)))))
         PyErr_NoMemory();
     for (; parts && done < count; done++) {
         const char *start = p;
-        int slot = read_routed(&p, end, table, &name, &position), part = 0;
+        int slot = read_routed(&p, end, table, placed, &name, &position), part = 0;
         uint16_t shard;
         if (slot < 0)
             break;

@@ -12,7 +12,7 @@ int read_parts(Run *run, int proto, PyObject *const *parts)
     run->base = parts[PART_BASE] == Py_None ? NULL : parts[PART_BASE];
     run->savepoint = parts[PART_SAVEPOINT] == Py_None ? NULL : parts[PART_SAVEPOINT];
     if (!PyList_CheckExact(parts[PART_SLOTS]) || !Py_IS_TYPE(parts[PART_ORDER], &ExpiryIndexType) ||
-        (run->base && !is_slot_list(run->base)) ||
+        (run->base && !is_slot_list(run->base)) || !are_placed_prefixes(parts[PART_PLACED]) ||
         (run->savepoint && !is_savepoint(run->savepoint))) {
         PyErr_SetString(PyExc_TypeError, "the arguments are not the parts of a database");
         return 0;
@@ -37,6 +37,7 @@ int read_parts(Run *run, int proto, PyObject *const *parts)
     run->slot_states = NULL;
     if (PyByteArray_CheckExact(states) && PyByteArray_GET_SIZE(states) == SLOTS)
         run->slot_states = PyByteArray_AS_STRING(states);
+    run->placed = PyTuple_GET_SIZE(parts[PART_PLACED]) ? parts[PART_PLACED] : NULL;
     replies_init(&run->replies, proto, PyLong_AsSsize_t(parts[PART_ROOM]));
     return !PyErr_Occurred();
 }
@@ -68,12 +69,13 @@ static inline int is_filtered(const Run *run, const Command *command, const Call
 /* Return whether a shard serves the command: raftkv/machine/shards/guard.py would not refuse it. */
 static int is_served(const Run *run, const Command *command, const Call *call)
 {
-    int state = run->slot_states[call->key.slot];
+    int slot = placed_slot(&call->argv[1], call->key.slot, run->placed);
+    int state = run->slot_states[slot];
     int step = key_step(command);
     if (state != SLOT_OWNED && (state != SLOT_FROZEN || run->changed))
         return 0;
     for (int i = 1 + step; step && i < call->count; i += step)
-        if (slot_of(&call->argv[i]) != call->key.slot)
+        if (placed_slot(&call->argv[i], slot_of(&call->argv[i]), run->placed) != slot)
             return 0;
     return 1;
 }

@@ -19,6 +19,7 @@ enum {
     PART_FILTERED,
     PART_BASE,
     PART_SAVEPOINT,
+    PART_PLACED,
     PARTS,
 };
 

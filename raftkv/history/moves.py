@@ -15,7 +15,7 @@ from msgspec import Struct
 from raftkv.history.rule import Rule
 from raftkv.history.versions import Natural, Version, in_batches
 from raftkv.serialization import encode_msgpack
-from raftkv.store.slots import key_slot
+from raftkv.store.placement import Placement
 from raftkv.store.value_types.registry import BY_NUMBER
 
 
@@ -43,10 +43,10 @@ def pack_versions(rules: list[tuple[int, Rule]], slots: range) -> Iterator[bytes
     return map(encode_msgpack, records)
 
 
-def check_versions(record: bytes, slots: range) -> None:
+def check_versions(record: bytes, slots: range, placement: Placement) -> None:
     """Raise ValueError unless a record holds only versions that its rule could have recorded in ``slots``."""
     moved = decode_moved(record)
     for version in moved.versions:
-        key = version.key
-        if not (key.startswith(moved.prefix) and key_slot(key) in slots and version.type_number in BY_NUMBER):
+        key, slot_of = version.key, placement[moved.database]
+        if not (key.startswith(moved.prefix) and slot_of(key) in slots and version.type_number in BY_NUMBER):
             raise ValueError("a version does not belong to its move")

@@ -34,6 +34,7 @@ from raftkv.history.versions import (
     Recorder,
     Version,
 )
+from raftkv.protocol.slots import SlotOf
 from raftkv.store.keyspace import Database
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import BY_NUMBER
@@ -90,6 +91,7 @@ class Rule:
         """The keys that the running entry has changed, each with its last cause. Empty between entries."""
         self._added_bytes = 0
         """The size of the versions that were added since the last trimming."""
+        self._slot_of: SlotOf = key_slot
         self._slot_bytes: list[int] | None = None
         """The encoded size of each slot's versions. It is maintained only once a move has asked for it."""
 
@@ -239,7 +241,7 @@ class Rule:
         self.versions += 1
         self.checksum ^= version.checksum
         if self._slot_bytes is not None:
-            self._slot_bytes[key_slot(version.key)] += version.encoded_size
+            self._slot_bytes[self._slot_of(version.key)] += version.encoded_size
 
     # ------------------------------------------------------------ trimming
     def trim(self, index: int, now_ms: int) -> None:
@@ -304,7 +306,7 @@ class Rule:
         self.versions -= 1
         self.checksum ^= version.checksum
         if self._slot_bytes is not None:
-            self._slot_bytes[key_slot(version.key)] -= version.encoded_size
+            self._slot_bytes[self._slot_of(version.key)] -= version.encoded_size
 
     @property
     def is_scanning(self) -> bool:
@@ -336,18 +338,23 @@ class Rule:
         for version in versions:
             self.load(version)
 
+    def place(self, slot_of: SlotOf) -> None:
+        """Set the function that assigns the keys to slots."""
+        if slot_of is not self._slot_of:
+            self._slot_of, self._slot_bytes = slot_of, None
+
     def slot_bytes(self) -> Sequence[int]:
         """Return the encoded size of each slot's versions."""
         if self._slot_bytes is None:
             self._slot_bytes = [0] * SLOTS
             for key, versions in self._by_key.items():
-                self._slot_bytes[key_slot(key)] += sum([version.encoded_size for version in versions])
+                self._slot_bytes[self._slot_of(key)] += sum([version.encoded_size for version in versions])
         return self._slot_bytes
 
     def _keys_in(self, slots: range) -> list[bytes]:
         if not any(self.slot_bytes()[slots.start : slots.stop]):
             return []
-        return sorted([key for key in self._by_key if key_slot(key) in slots])
+        return sorted([key for key in self._by_key if self._slot_of(key) in slots])
 
     def versions_in(self, slots: range) -> list[Version]:
         """Return the versions of a range of slots, key by key and oldest first."""

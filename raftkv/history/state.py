@@ -26,6 +26,7 @@ from raftkv.history.versions import Natural, Recorder, Version, in_batches, shar
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.placement import Placement
 from raftkv.store.slots import FOREIGN, SLOTS
 
 RULES_MAX: Final = 64
@@ -226,15 +227,20 @@ class History(Extension):
             )
             self._add(number, Rule(header))
 
+    def _placed_rules(self) -> list[tuple[int, Rule]]:
+        for number, rule in self._all:
+            rule.place(self.keyspace.placement[number])
+        return self._all
+
     def slot_bytes(self, slot: int, /) -> int:
-        return sum([rule.slot_bytes()[slot] for _, rule in self._all])
+        return sum([rule.slot_bytes()[slot] for _, rule in self._placed_rules()])
 
     def pack_slots(self, slots: range, /) -> Iterator[bytes]:
-        return pack_versions(self._all, slots)
+        return pack_versions(self._placed_rules(), slots)
 
     @classmethod
-    def check_slots(cls, record: bytes, slots: range, /) -> None:
-        check_versions(record, slots)
+    def check_slots(cls, record: bytes, slots: range, placement: Placement, /) -> None:
+        check_versions(record, slots, placement)
 
     def install_slots(self, records: Sequence[bytes], /) -> None:
         by_rule: dict[tuple[int, bytes], list[MovedVersions]] = {}
@@ -248,7 +254,7 @@ class History(Extension):
                 rule.restart()
 
     def drop_slots(self, slots: range, /) -> None:
-        for _, rule in self._all:
+        for _, rule in self._placed_rules():
             rule.drop_slots(slots)
 
     # ------------------------------------------------------------ snapshots and digests

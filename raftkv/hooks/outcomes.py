@@ -41,5 +41,5 @@ def empty_like(keyspace: Keyspace) -> ScratchKeyspace:
     """Return an empty keyspace with the same time and slots."""
     scratch = ScratchKeyspace(len(keyspace.databases), keyspace.now_ms)
     scratch.snapshot_version, scratch.slot_states = keyspace.snapshot_version, keyspace.slot_states
-    scratch.loads.allowance = keyspace.loads.allowance
+    scratch.loads.allowance, scratch.placement = keyspace.loads.allowance, keyspace.placement
     return scratch

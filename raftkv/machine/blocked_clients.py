@@ -73,7 +73,7 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace, type_name
-from raftkv.store.slots import key_slot
+from raftkv.store.placement import Placement
 
 ASK: Final = b"ASK"
 TRY: Final = b"TRY"
@@ -174,10 +174,10 @@ class BlockedCommand:
         assert self.reply is not None
         return [*undo_steps(decode_rows(self.argv[1]), decode_outcome(self.reply[0]), rows)][::-1]
 
-    def may_return_to(self, slots: range) -> bool:
+    def may_return_to(self, slots: range, placement: Placement) -> bool:
         """Return whether undoing the command would change a key in one of ``slots``."""
         pops = self.batch_undo() if self.is_batch else [self.undo_commands()]
-        return any(key_slot(argv[1]) in slots for undo in pops for argv in undo)
+        return any(placement[self.database](argv[1]) in slots for undo in pops for argv in undo)
 
     def checksum(self) -> int:
         """Return the hash of :meth:`packed` in MessagePack, without copying a large reply."""
@@ -725,15 +725,16 @@ class BlockedClients:
     def redirect(self, slots: range) -> None:
         """End the waits for keys in ``slots`` with WRONGSHARD, oldest first."""
         for blocked in self._waiting():
-            if keys := [key for key in _keys_of(blocked) if key_slot(key) in slots]:
-                self._complete(blocked, SlotError(key_slot(max(keys))))
+            slot_of = self._keyspace.placement[blocked.database]
+            if keys := [key for key in _keys_of(blocked) if slot_of(key) in slots]:
+                self._complete(blocked, SlotError(slot_of(max(keys))))
 
     def unconfirmed(self, slots: range) -> list[bytes]:
         """Return the origins that may still put an element back into one of ``slots``."""
         return [
             origin
             for origin, clients in self.by_origin.items()
-            if any(command.may_return_to(slots) for command in clients.values())
+            if any(command.may_return_to(slots, self._keyspace.placement) for command in clients.values())
         ]
 
     # ------------------------------------------------------------ bookkeeping

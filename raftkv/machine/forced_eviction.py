@@ -17,7 +17,7 @@ from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Context
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import KEY_BYTES, direct_bytes, is_container, total_bytes
-from raftkv.store.slots import SLOTS, key_slot
+from raftkv.store.slots import SLOTS
 
 
 def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[dict[int, list[bytes]], int]:
@@ -47,10 +47,12 @@ def in_common_order(
 def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, bytes]]:
     used = [(number, database) for number, database in enumerate(databases) if database.size and database.evictable]
     first = draw(rng, SLOTS)
-    for slot in filterfalse(databases[0].pinned_slots.__contains__, chain(range(first, SLOTS), range(first))):
+    pinned = databases[0].pinned_slots
+    for slot in filterfalse(pinned.__contains__, chain(range(first, SLOTS), range(first))):
         for number, database in used:
             for key in database.bucket(slot):
-                yield number, key
+                if not (pinned and database.slot_of(key) in pinned):  # a placed key is not in its slot's bucket
+                    yield number, key
 
 
 def _by_deadline(databases: list[Database], limit: int) -> Iterator[tuple[int, bytes]]:
@@ -58,7 +60,9 @@ def _by_deadline(databases: list[Database], limit: int) -> Iterator[tuple[int, b
         database = databases[number]
         pinned = database.pinned_slots if database.expires_count else range(0)
         keys = database.soonest_keys(limit + sum(len(database.bucket(slot)) for slot in pinned))
-        return ((database.expiries[key], number, key) for key in keys if not (pinned and key_slot(key) in pinned))
+        return (
+            (database.expiries[key], number, key) for key in keys if not (pinned and database.slot_of(key) in pinned)
+        )
 
     evictable = [number for number, database in enumerate(databases) if database.evictable]
     return ((number, key) for _, number, key in merge(*map(soonest, evictable)))

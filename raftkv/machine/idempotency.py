@@ -17,6 +17,7 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -25,7 +26,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
-from raftkv.commands.slots import data_command, slot_keys
+from raftkv.commands.slots import data_command, slot_keys, slots_of
 from raftkv.errors import BusyError, CommandError, InvariantError, ProtocolError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, Group
 from raftkv.machine.components import control_group
@@ -37,7 +38,6 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import key_slot
 
 RECEIPTS: Final = b"receipts"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -178,6 +178,12 @@ class IdempotencyCache:
                 return
             self._evict_oldest()
 
+    def awaits_retries(self, now_ms: int) -> bool:
+        """Return whether the newest result is still within its window."""
+        return any(
+            head.stamp_ms + head.window_ms > now_ms for head in map(_head, islice(reversed(self.by_name.values()), 1))
+        )
+
     def records_in(self, slots: range) -> Iterator[tuple[bytes, bytes]]:
         """Yield the names and records of ``slots``. The cache may change between the items."""
         for name in self._names_in(slots):
@@ -266,13 +272,17 @@ def belongs_to(record: bytes, slots: range) -> bool:
     return head.place - _FIRST_SLOT in slots and head.window_ms <= AGE_MS_MAX
 
 
-def _slots_of(commands: Sequence[Argv], version: int) -> list[int]:
-    return [key_slot(key) for argv in commands for key in slot_keys(data_command(argv, version), argv)]
+def _slots_of(context: Context, commands: Sequence[Argv]) -> list[int]:
+    calls, slot_of = (
+        [(data_command(argv, context.version), argv) for argv in commands],
+        context.keyspace.placement[context.db_index],
+    )
+    return [slot for command, argv in calls for slot in slots_of(command, slot_keys(command, argv), slot_of)]
 
 
 @versioned
 def _place_of(context: Context, commands: Sequence[Argv]) -> int:
-    slots = _slots_of(commands, context.version)
+    slots = _slots_of(context, commands)
     return _FIRST_SLOT + slots[0] if slots else _NO_SLOT
 
 

@@ -88,6 +88,7 @@ from raftkv.machine.sessions import (
 from raftkv.machine.settings import SETTINGS, KeyspaceSettings
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.placing import PLACEMENT, PlacementState
 from raftkv.machine.shards.remainder import Remainder
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS
@@ -259,6 +260,7 @@ class StateMachine:
         self.components[SHARDS] = self.shards = ShardState(self)
         self.components[SESSIONS] = SessionControl(lambda: self.sessions)
         self.components[TRANSACTIONS] = self.transactions = TransactionState(self)  # it is restored after the slots
+        self.components[PLACEMENT] = self.placing = PlacementState(self)
         self.components[SETTINGS] = self.settings = KeyspaceSettings(self.memory, lambda: bool(self.shards.number))
         self.components[CATALOG] = self.catalog = Catalog(self)
         self.components[LINEAGE] = self.lineage = LineageState()

@@ -29,6 +29,7 @@ from raftkv.machine.quarantine import QUARANTINE
 from raftkv.machine.sessions import SENT, SESSIONS
 from raftkv.machine.settings import SETTINGS
 from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.placing import PLACEMENT
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, limits_replies
 from raftkv.protocol.parser import parse_commands
 from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10, V11
@@ -58,6 +59,7 @@ _COMPONENTS: Final = {
     **dict.fromkeys((SHARDS, CATALOG), VersionRequirement(V7, "sharding")),
     SESSIONS: _PROXY_SESSIONS,
     TRANSACTIONS: VersionRequirement(V10, "a transaction across slots"),
+    PLACEMENT: VersionRequirement(V11, "a placement rule"),
     LINEAGE: VersionRequirement(V11, "a timeline"),
     SETTINGS: VersionRequirement(V11, "a setting of the whole keyspace"),
     PLUGINS: VersionRequirement(V9, "a plugin"),

@@ -46,7 +46,6 @@ from raftkv.protocol.sizes import SMALL
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import CURRENT
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
-from raftkv.store.slots import key_slot
 from raftkv.versions import GROWTH_CEILING, LATEST, PUT_BACK_ON_FULL_DISK
 
 if TYPE_CHECKING:
@@ -303,7 +302,7 @@ class Runner:
         is_undone, refused, context.refused_slots = can_undo(context, undo), context.refused_slots, set()
         for argv in undo if is_undone else ():
             if guard is not None:
-                guard.thaw(key_slot(argv[1]))
+                guard.thaw(context.db.slot_of(argv[1]))
             reply = self.call(context, argv)
             if not reply or isinstance(reply, CommandError):
                 is_undone = False

@@ -17,7 +17,6 @@ from raftkv.machine.authors import Authors
 from raftkv.machine.batch import WatchedKey
 from raftkv.store.jobs import table_bytes_max
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import key_slot
 
 WATCHES_MAX: Final = 65_536
 """The maximum number of watched keys. Watching another evicts the oldest registration."""
@@ -153,7 +152,8 @@ class Watches:
 
     def drop_slots(self, first: int, last: int) -> None:
         """Remove the registrations of keys that move to another shard, so that their transactions fail."""
-        for db_key in [db_key for db_key in self.by_key if first <= key_slot(db_key[1]) <= last]:
+        placement = self._keyspace.placement
+        for db_key in [(db, key) for db, key in self.by_key if first <= placement[db](key) <= last]:
             self._remove(db_key)
         self.update_hooks()
 

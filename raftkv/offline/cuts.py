@@ -16,6 +16,7 @@ from itertools import permutations
 from typing import NamedTuple
 
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.state import Move
 from raftkv.machine.shards.transaction_orders import TransactionId
 from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum
@@ -38,6 +39,8 @@ class Progress(NamedTuple):
     """The newest move from each source, and the number of its staged parts."""
     given: Mapping[int, Move]
     """The newest committed move to each target, as far as a replay has seen."""
+    placed: Adopt = Adopt(0, ())
+    """The placement rules, and their revision."""
 
 
 def progress_of(machine: StateMachine, given: Mapping[int, Move] | None = None) -> Progress:
@@ -56,6 +59,7 @@ def progress_of(machine: StateMachine, given: Mapping[int, Move] | None = None) 
         move,
         {source: (item.move, len(item.parts)) for source, item in shards.incoming.items()},
         given or {},
+        Adopt(machine.placing.revision, machine.keyspace.placement.rules),
     )
 
 
@@ -65,14 +69,14 @@ class Conflict(NamedTuple):
     ahead: int
     behind: int
     transactions: int = 0
-    """The least number of transactions that are on one side only, or 0 if the step belongs to a move."""
+    """The least number of transactions that are on one side only, or 0 if the step belongs to a move or a placement rule."""
 
     def __str__(self) -> str:
         if self.transactions:
             return (
                 f"shard {self.ahead} holds at least {self.transactions:,} transaction(s) that shard {self.behind} lacks"
             )
-        return f"slots moved between shards {self.ahead} and {self.behind} after the point of shard {self.behind}"
+        return f"slots moved between shards {self.ahead} and {self.behind}, or placement rules changed, after the point of shard {self.behind}"
 
 
 def parts_to_commit(cut: Mapping[int, Progress], number: int) -> list[TransactionId]:
@@ -92,6 +96,8 @@ def conflicts(cut: Mapping[int, Progress]) -> Iterator[Conflict]:
             committed_sum = theirs.committed_sums.get(one, EMPTY_SUM).plus(*pending)
             if committed_sum.contradicts(decided_sum):  # no earlier point of the decider has what it lacks
                 yield Conflict(other, one, 1)
+        if ours.placed.rules != theirs.placed.rules and ours.placed.revision >= theirs.placed.revision:
+            yield Conflict(one, other)
         # Slots that were still in use at the source's point bring the effects of its later transactions with them.
         received, staged = theirs.incoming.get(one, (0, 0))
         if received > ours.last_move:

@@ -11,7 +11,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from persistence.files import Files
@@ -65,6 +65,8 @@ def load_part(folder: str | Path, part: Part, files: Files | None = None) -> Res
     for fallback in (item for item in part.older if item.slots):
         older = load_source(folder, fallback, files)
         point.warnings += older.warnings
+        if older.machine.keyspace.placement.rules != machine.keyspace.placement.rules:
+            raise RaftKVError(f"{fallback.source} has other placement rules than {part.source}; use another backup")
         for first, last in fallback.slots:
             drop_slots(machine, range(first, last + 1))
             records = []
@@ -122,6 +124,7 @@ def settle(point: RestoredState, manifest: Manifest, part: Part, directory: Dire
     for item in ranges:
         if item.shard != part.number:
             drop_slots(machine, range(item.first, item.last + 1))
-    state.directory = replace(directory, eventual=state.directory.eventual)
+    state.directory = replace(directory, eventual=state.directory.eventual, placement=keyspace.placement.rules or UNSET)
+    machine.placing.revision = 0
     state.map, state.outgoing, state.incoming = SlotMap(ranges), None, {}
     machine.catalog.forget_revision()

@@ -14,6 +14,7 @@ from raftkv.consensus.membership.configuration import Configuration, unwrap
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.placing import PLACEMENT
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS
 from raftkv.machine.snapshot import StagedSnapshot
 from raftkv.offline.tier import TemporaryTier, within_memory
@@ -74,7 +75,7 @@ def shard_state_of(content: Iterable[bytes]) -> StateMachine:
     for piece in content:
         staging.feed(piece)
         if staging.state is not None:
-            for name in (SHARDS, TRANSACTIONS):
+            for name in (SHARDS, TRANSACTIONS, PLACEMENT):
                 machine.components[name].restore(staging.state.parts.get(name, b""), machine.keyspace)
             break
     return machine

@@ -6,11 +6,15 @@ Source: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spe
 from __future__ import annotations
 
 from binascii import crc_hqx
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 SLOTS: Final = 16384
 TAG_START: Final = ord("{")
 """A number, because ``b"{" in key`` raises and discards a TypeError internally, and takes several times as long."""
+SlotOf: TypeAlias = Callable[[bytes], int]
+PlacedPrefixes: TypeAlias = tuple[tuple[bytes, int], ...]
+"""Key prefixes, none of which begins with another, each with the slot that an operator has given its keys."""
 
 
 def key_slot(key: bytes) -> int:
@@ -21,3 +25,15 @@ def key_slot(key: bytes) -> int:
         if end > start:
             key = key[start:end]
     return crc_hqx(key, 0) & 0x3FFF
+
+
+def slot_function(placed: PlacedPrefixes, unplaced: SlotOf = key_slot) -> SlotOf:
+    """Return the function that gives the slot of a key's prefix in ``placed``, or else calls ``unplaced``."""
+
+    def slot_of(key: bytes) -> int:
+        for prefix, slot in placed:
+            if key.startswith(prefix):
+                return slot
+        return unplaced(key)
+
+    return slot_of if placed else unplaced

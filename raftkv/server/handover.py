@@ -29,6 +29,7 @@ class HandoverListener:
         """Start listening to the state machine."""
         self._pubsub.serves = self._serves
         self._machine.shards.handover_listeners.append(self._handed_over)
+        self._machine.placing.listeners.append(self._placed)
         # Not only at a handover, because a node that installs a snapshot sees none.
         self._machine.shards.listeners.append(self._changed)
 
@@ -46,12 +47,16 @@ class HandoverListener:
             self._pubsub.retire()
 
     @contain("listener")
+    def _placed(self) -> None:
+        self._tracking.replaced()  # a client may have cached that a key is missing, which another shard can now create
+
+    @contain("listener")
     def _handed_over(self, handover: Handover) -> None:
         slots = range(handover.first, handover.last + 1)
         if handover.given:
-            self._tracking.slots_given(slots)
+            self._tracking.slots_given(self._machine.keyspace.placement.buckets(slots))
         if any(self._replicas):
             for number, database in enumerate(self._machine.keyspace.databases):
-                for slot in slots if database.size else ():
-                    for key in database.bucket(slot):
+                for _, keys in database.keys_by_slot(slots):
+                    for key in keys:
                         self._replicas.changed(number, key)

@@ -19,6 +19,7 @@ from xxhash import xxh3_64
 from raftkv.errors import CommandError, RefusedError
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.placement import Placement
 
 
 class Extension(ABC):
@@ -114,7 +115,7 @@ class Extension(ABC):
         return iter(())
 
     @classmethod
-    def check_slots(cls, _record: bytes, _slots: range, /) -> None:
+    def check_slots(cls, _record: bytes, _slots: range, _placement: Placement, /) -> None:
         """Raise ValueError unless :meth:`install_slots` can take a record of :meth:`pack_slots`."""
         raise ValueError(f"the extension {cls.name.decode()} has no state that moves")
 

@@ -82,6 +82,12 @@ class Keyspace(KeyspaceContext):
             raise CommandError(msg)
         return self.databases[index]
 
+    def placed_number(self, database: object, /) -> int:
+        for number in self.placement.databases:
+            if number < len(self.databases) and self.databases[number] is database:
+                return number
+        return -1
+
     def grow(self, count: int) -> None:
         """Add empty databases until there are ``count``. Databases are never removed."""
         if added := range(len(self.databases), min(count, DATABASES_MAX)):

@@ -382,8 +382,8 @@ def test_a_change_under_the_lock_of_a_transaction_is_found(finds, monkeypatch, g
 def test_a_script_that_leaves_its_slot_only_in_c_is_found(finds, monkeypatch):
     begin = ScriptSlot.begin
 
-    def serve_every_slot(slot, keys, **options):
-        begin(slot, keys, **options)
+    def serve_every_slot(slot, *args, **options):
+        begin(slot, *args, **options)
         slot.states[:] = bytes(len(slot.states))
 
     monkeypatch.setattr(ScriptSlot, "begin", serve_every_slot)

@@ -54,7 +54,7 @@ class Connection:
         self._lag = lag
         self._incarnation = node.incarnation
         self._id = next(node.connection_ids)
-        self._database = 0
+        self.database = 0
         self._queued: list[Argv] | None = None
         self._watches: tuple[WatchedKey, ...] = ()
         self._has_blocked = self._is_closed = False
@@ -100,7 +100,7 @@ class Connection:
             case [b"HELLO", *_]:
                 return encode({}, 3)
             case [b"SELECT", database]:
-                self._database = int(database)
+                self.database = int(database)
                 return _OK
             case [b"RAFT.STATUS", *_]:
                 return encode(self._status(), 3)
@@ -111,20 +111,20 @@ class Connection:
                 return _OK
             case [b"EXEC"]:
                 queued, watches, self._queued, self._watches = self._queued or [], self._watches, None, ()
-                self._log(Group(TXN, self._database, len(queued), encode_commands(queued), watches, run), reply)
+                self._log(Group(TXN, self.database, len(queued), encode_commands(queued), watches, run), reply)
             case _ if self._queued is not None:
                 self._queued.append(argv)
                 return b"+QUEUED\r\n"
             case [b"RAFT.SESSION", b"OPEN"]:
                 self._log(Group(OPEN, 0, 0, b"", numbers=(SESSION_TTL_MS,)), reply)
             case [b"WATCH", *keys]:
-                self._log(Group(WATCH, self._database, 1, encode_commands([keys])), partial(self._watched, keys, reply))
+                self._log(Group(WATCH, self.database, 1, encode_commands([keys])), partial(self._watched, keys, reply))
             case [b"BLPOP", *_]:
                 self._route([argv], partial(self._block, argv, run), run, reply)
             case _ if run is None and not lookup(argv).write:
                 self._route([argv], partial(self._read, argv), None, reply)
             case _:
-                self._log(Group(PLAIN, self._database, 1, encode_commands([argv]), run=run), reply)
+                self._log(Group(PLAIN, self.database, 1, encode_commands([argv]), run=run), reply)
         return None
 
     def _status(self) -> dict[bytes, Any]:
@@ -140,16 +140,16 @@ class Connection:
 
     def _context(self) -> ServerContext:
         """Return as much of a server as RAFT.SLOTS uses."""
-        return cast("ServerContext", SimpleNamespace(node=self.node, client=SimpleNamespace(db=self._database)))
+        return cast("ServerContext", SimpleNamespace(node=self.node, client=SimpleNamespace(db=self.database)))
 
     def _watched(self, keys: Argv, reply: _Reply, index: bytes) -> bool:
         if not index.startswith(b":"):
             return reply(index)
-        self._watches += tuple(WatchedKey(self._database, key, int(index[1:])) for key in keys)
+        self._watches += tuple(WatchedKey(self.database, key, int(index[1:])) for key in keys)
         return reply(_OK)
 
     def _read(self, argv: Argv, done: Callable[[Any, RaftKVError | None], Any]) -> None:
-        assert not self._database, "simulated nodes read only database 0"
+        assert not self.database, "simulated nodes read only database 0"
         self.node.read(argv, done)
 
     def _block(
@@ -157,7 +157,7 @@ class Connection:
     ) -> None:
         if not self._is_closed:
             self._has_blocked = True
-            request = BlockedRequest(argv, self._database, round(1000 * float(argv[-1])), done, lambda: None, run)
+            request = BlockedRequest(argv, self.database, round(1000 * float(argv[-1])), done, lambda: None, run)
             request.recipient = self.recipient
             self.node.call(self.node.server.blocked_clients.block, self._id, request)
 

@@ -97,6 +97,31 @@ class Changes:
         if done is not None:
             self._say(f"shard {target} owns {'slot' if first == last else 'slots'} {render.slot_range(first, last)}")
 
+    def place(self, prefixes: list[str], databases: list[int], target: int | None) -> None:
+        """Add or move a rule, or remove it if there is no ``target``."""
+        words = [
+            word for kind, names in (("PREFIX", prefixes), ("DB", databases)) for name in names for word in (kind, name)
+        ]
+
+        def shard_in(status: Json) -> int | None:
+            rules = status.get("placed", ())  # older nodes report none
+            names = {*prefixes, *databases}
+            return next((rule["shard"] for rule in rules if names <= {*rule["prefixes"], *rule["databases"]}), None)
+
+        status = self.admin.status()
+        if self.wait and not self.dry_run and is_running(status):
+            self._say("waiting for the plan that is already running")
+            status = self._follow()
+        change = ("UNPLACE",) if target is None else ("PLACE", target)
+        done = status if shard_in(status) == target else self._start(*change, *words)
+        if done is not None:
+            if shard_in(done) != target:
+                raise RaftKVError(
+                    "the change was cancelled, or withdrawn because a shard holds keys or history that would belong to "
+                    "another; the log of shard 0's leader says which"
+                )
+            self._say("\n".join(render.rule_lines(done)) or "no keys are placed")
+
     def cancel(self) -> None:
         if not is_running(self.admin.status()):
             self._say("no plan is running")

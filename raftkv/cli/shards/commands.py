@@ -32,6 +32,8 @@ app = typer.Typer(
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 ShardNumber = Annotated[int, typer.Argument(metavar="SHARD", min=0, help="Number of the shard.", show_default=False)]
+Prefixes = Annotated[list[str] | None, typer.Option("--prefix", help="A key prefix, in all databases. Repeatable.")]
+Databases = Annotated[list[int] | None, typer.Option("--database", min=0, help="A whole database. Repeatable.")]
 Subcommand: TypeAlias = Callable[..., None]
 
 _OPTIONS: Final = {
@@ -176,6 +178,32 @@ def _move(
         changes.move(first, last, shard)
 
 
+def _change_rule(
+    endpoint: Endpoint, prefixes: Prefixes, databases: Databases, shard: int | None, options: dict[str, Any]
+) -> None:
+    if not (prefixes or databases):
+        raise typer.BadParameter("give at least one --prefix or --database")
+    with _changes(endpoint, **options) as changes:
+        changes.place(prefixes or [], databases or [], shard)
+
+
+@_with_options(*_OPTIONS)
+def _place(
+    endpoint: Endpoint, shard: ShardNumber, prefixes: Prefixes = None, databases: Databases = None, **options: Any
+) -> None:
+    """Keep an application's keys together on one shard, so that its scripts and transactions stay fast.
+
+    Run it before the first add, with SHARD 0, or before the keys exist. Repeat it with another SHARD to move them.
+    """
+    _change_rule(endpoint, prefixes, databases, shard, options)
+
+
+@_with_options(*_OPTIONS)
+def _unplace(endpoint: Endpoint, prefixes: Prefixes = None, databases: Databases = None, **options: Any) -> None:
+    """Remove the rule that has these prefixes and databases. It must have no keys, unless one shard owns all slots."""
+    _change_rule(endpoint, prefixes, databases, None, options)
+
+
 @_with_options("wait_s", "as_json")
 def _wait(endpoint: Endpoint, **options: Any) -> None:
     """Show the progress of the running plan until it is finished."""
@@ -190,5 +218,5 @@ def _cancel(endpoint: Endpoint, **options: Any) -> None:
         changes.cancel()
 
 
-for _command in (_status, _add, _remove, _rebalance, _move, _wait, _cancel):
+for _command in (_status, _add, _remove, _rebalance, _move, _place, _unplace, _wait, _cancel):
     app.command(_command.__name__.removeprefix("_"))(connects(_command, retries=True))

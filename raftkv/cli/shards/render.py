@@ -16,7 +16,8 @@ TRANSFERS_SHOWN: Final = 40
 def status_text(status: Json) -> str:
     """Format the output of ``raftkv shards status``."""
     if not status["enabled"]:
-        return "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
+        text = "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
+        return "\n".join([text, *rule_lines(status)])
     health = assess_shards(status)
     verdict, reasons = health.verdict, health.reasons
     serving = [shard for shard in status["shards"] if not is_removed(shard)]
@@ -30,8 +31,17 @@ def status_text(status: Json) -> str:
         lines.append(f"rebalancing: {progress_text(status | {'errors': []})}")
     columns = ("shard", "state", "leader", "clients", "members up", "keys", "memory", "slots", "ranges")
     table = tables.table(columns, map(_shard_row, status["shards"]), {"members up", "keys", "memory", "slots"})
-    notes = [removal_advice(shard) for shard in status["shards"] if is_removed(shard)]
+    notes = [*rule_lines(status), *(removal_advice(shard) for shard in status["shards"] if is_removed(shard))]
     return "\n".join([*map(printable, lines), "", table, *([""] if notes else []), *notes])
+
+
+def rule_lines(status: Json) -> list[str]:
+    """Describe each placement rule."""
+    lines = []
+    for rule in status.get("placed", ()):  # older nodes report none
+        names = [*map("prefix '{}'".format, rule["prefixes"]), *map("database {}".format, rule["databases"])]
+        lines.append(printable(f"placed on shard {rule['shard']}, in slot {rule['slot']}: {', '.join(names)}"))
+    return lines
 
 
 def _shard_row(shard: Json) -> list[str]:

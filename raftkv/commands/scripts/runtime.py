@@ -153,8 +153,7 @@ class ScriptRuntime:
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
-                keys, is_hook = argv[3 : 3 + count], self._is_hook
-                self._slot.begin(keys, via_proxy=ctx.via_proxy, may_refuse=not ctx.in_transaction, is_hook=is_hook)
+                self._slot.begin(ctx, argv[3 : 3 + count], is_hook=self._is_hook)
                 ctx.via_proxy = False  # the hooks that it sets off behave alike on every port
             # A refusal rolls the whole transaction back, so its scripts need no savepoints of their own.
             is_covered = ctx.in_transaction and ctx.keyspace.savepoint is not None and not (is_sharded or self._is_hook)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftkv.commands.registry import Argv, Command
+from raftkv.commands.registry import Argv, Command, Context
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
     READS_ALL_KEYS,
@@ -23,6 +23,7 @@ from raftkv.commands.slots import (
     is_served,
     single_key_commands,
     slot_keys,
+    slots_of,
 )
 from raftkv.commands.sorting import reads_other_slots
 from raftkv.commands.unlocked_reads import UnlockedReads
@@ -31,7 +32,8 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS, key_slot
+from raftkv.store.placement import Placement
+from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS
 
 _REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ", b"-TRYAGAIN the replies before ")
 NEEDS_OTHER_SLOTS_END: Final = f"{NEEDS_OTHER_SLOTS}\r\n".encode()
@@ -46,6 +48,7 @@ class ScriptSlot:
 
     def __init__(self) -> None:
         self._slots: list[int] = []
+        self._database, self._slot_of = 0, Placement()[0]
         self._via_proxy = self._may_refuse = self._is_hook = False
         self.refused: int | None = None
         """The locked slot that the script has tried to use first. All its further calls fail."""
@@ -55,19 +58,25 @@ class ScriptSlot:
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only those slots are served, so that the fast path leaves all others to :meth:`check`."""
 
-    def begin(self, keys: Sequence[bytes], *, via_proxy: bool, may_refuse: bool, is_hook: bool) -> None:
+    def begin(self, ctx: Context, keys: Sequence[bytes], *, is_hook: bool) -> None:
         """Start a script whose declared keys the shard has accepted."""
-        self._via_proxy, self._may_refuse, self.refused, states = via_proxy, may_refuse, None, self.states
+        self._via_proxy, self._may_refuse, self.refused, states = (
+            ctx.via_proxy,
+            not ctx.in_transaction,
+            None,
+            self.states,
+        )
+        self._database, self._slot_of = ctx.db_index, ctx.keyspace.placement[ctx.db_index]  # SELECT keeps the slots
         self.left, self._is_hook = None, is_hook
         for slot in self._slots:
             states[slot] = FOREIGN
-        self._slots = [*map(key_slot, keys)]
+        self._slots = [*map(self._slot_of, keys)]
         for slot in self._slots:
             states[slot] = OWNED
 
     def check(self, keyspace: Keyspace, argv: Argv, version: int, reads: UnlockedReads | None) -> None:
         """Raise CommandError unless the script may call ``argv`` in cluster version ``version``."""
-        if argv[0] in self._single_key and len(argv) > 1 and self.states[key_slot(argv[1])] == OWNED:
+        if argv[0] in self._single_key and len(argv) > 1 and self.states[self._slot_of(argv[1])] == OWNED:
             return
         if self.refused is not None:
             raise LimitError(_LOCKED)
@@ -76,7 +85,7 @@ class ScriptSlot:
         if reads is None:  # a trial refuses every flush, and the locks in its way would be its own
             check_flush(keyspace, command, CommandError.code)
         check_prefix(command, argv, version)
-        slots = {key_slot(key) for key in slot_keys(command, argv)}
+        slots = {*slots_of(command, slot_keys(command, argv), self._slot_of)}
         if not slots:
             if command is not None and (self._via_proxy or (self._is_hook and _hooks_see_all_keys(version))):
                 check = partial(self._check_sees_all_keys, keyspace, command, argv, version)
@@ -124,7 +133,7 @@ class ScriptSlot:
 
     def _check_sees_all_keys(self, keyspace: Keyspace, command: Command, argv: Argv, version: int) -> None:
         try:
-            check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None)
+            check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None, self._database)
         except LimitError as error:
             raise self._leave(error.message, version) if command.name in READS_ALL_KEYS else error from None
 

@@ -15,7 +15,7 @@ from raftkv.errors import LimitError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.store.cold import is_cold
 from raftkv.store.read_ahead import ReadAhead
-from raftkv.store.slots import FOREIGN, key_slot
+from raftkv.store.slots import FOREIGN
 from raftkv.store.timeseries.labels import Matcher
 from raftkv.store.timeseries.ranges import QueryWork
 from raftkv.store.value_types.timeseries import TIME_SERIES
@@ -53,7 +53,8 @@ def _matching_keys(ctx: Context, argv: Argv, matchers: list[Matcher]) -> list[by
             "label queries span shards; use the proxy port, or put LOCAL after the command name for this shard's series"
         )
     keys = [] if db.labels is None else db.labels.find(matchers)
-    return [key for key in keys if db.type_at(key) is TIME_SERIES and (not states or states[key_slot(key)] != FOREIGN)]
+    slot_of = db.slot_of
+    return [key for key in keys if db.type_at(key) is TIME_SERIES and (not states or states[slot_of(key)] != FOREIGN)]
 
 
 @command(

@@ -83,7 +83,7 @@ def _copy(newer: Rule, state: catalog.Catalog, context: Context, order: catalog.
 
 @replaces(idempotency._place_of)
 def _place_of(context: Context, commands: Sequence[Argv]) -> int:
-    slots = {*idempotency._slots_of(commands, context.version)}
+    slots = {*idempotency._slots_of(context, commands)}
     return idempotency._FIRST_SLOT + slots.pop() if len(slots) == 1 else idempotency._NO_SLOT
 
 

@@ -25,6 +25,11 @@ def check_databases(keyspace: Keyspace, part: Part, *, has_keys: bool) -> None:
     selected = [number for (number,) in _databases_named(keyspace, part, b"SELECT", 1)]
     if any(isinstance(keyspace[number], EventualPlaceholder) for number in selected):
         raise discarded(LimitError("an eventual database cannot be used together with a linearizable one"))
+    try:
+        for number in (*selected, *(watched.database for watched in part.watches)):
+            keyspace.placement.check_together(part.database, number)
+    except LimitError as error:
+        raise discarded(error) from None
     for number in (part.database, *(watched.database for watched in part.watches)):
         if not 0 <= number < len(keyspace.databases):
             raise MissingDatabaseError(number)

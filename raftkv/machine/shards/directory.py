@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftkv.store.keyspace import DATABASES_MAX
+from raftkv.store.placement import PlacementRule
 from raftkv.store.slots import SLOTS
 
 SHARDS_MAX: Final = 1024
@@ -67,6 +68,10 @@ class Directory(Struct, frozen=True):
     """Whether the plan was stopped. It remains until every shard has closed its move."""
     eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES_MAX)], ...] = ()
     """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
+    placement: tuple[PlacementRule, ...] | UnsetType = UNSET
+    """The final placement rules. This field and the next are not encoded while they are unset."""
+    placing: tuple[PlacementRule, ...] | UnsetType = UNSET
+    """The rules that shards are adopting: proposed ones, or else the final ones (:mod:`raftkv.server.shards.placer`)."""
 
     @property
     def live_shards(self) -> list[Shard]:

@@ -10,7 +10,8 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Protocol
 
 from raftkv.access.permissions import SCRIPTS
-from raftkv.access.scripts import unwrap_script
+from raftkv.access.scripts import is_proxied, unwrap_script
+from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
@@ -20,6 +21,7 @@ from raftkv.commands.slots import (
     is_served,
     single_key_commands,
     slot_keys,
+    slots_of,
     writes_all_shards,
 )
 from raftkv.errors import CommandError
@@ -79,61 +81,78 @@ class SlotGuard:
         elif name in SCRIPTS and count > 3 and argv[2] == b"1":
             key = argv[3]
         else:
-            self.check_keys(context, _checked_keys(context, argv), (argv,))
+            self._check_slots(context, _checked_slots(context, argv), (argv,))
             return
-        if self._states[key_slot(key)] != OWNED or context.db_index in self._remote:
-            self.check_keys(context, _checked_keys(context, argv), (argv,))
+        if self._states[context.keyspace.placement[context.db_index](key)] != OWNED or context.db_index in self._remote:
+            self._check_slots(context, _checked_slots(context, argv), (argv,))
 
     def check_transaction(self, context: Context, commands: Sequence[Argv], watched: Iterable[bytes]) -> None:
         """Check a transaction as a whole."""
-        keys = [*watched]
-        watched_keys = keys[:] if context.keyspace.locked_slots else ()
+        keys, slot_of = [*watched], context.keyspace.placement[context.db_index]
+        slots = [*map(slot_of, keys)]
         for argv in commands:
-            keys += argv[1:2] if argv[0] in self._single_key else _checked_keys(context, argv)
-        self.check_keys(context, keys, commands, watched_keys)
+            slots += map(slot_of, argv[1:2]) if argv[0] in self._single_key else _checked_slots(context, argv)
+        self._check_slots(context, slots, commands, keys)
 
-    def check_keys(
-        self, context: Context, keys: Sequence[bytes], commands: Sequence[Argv] = (), watched: Sequence[bytes] = ()
+    def check_keys(self, context: Context, keys: Sequence[bytes]) -> None:
+        """Check that the keys share a slot, and that this shard serves it."""
+        self._check_slots(context, [*map(context.keyspace.placement[context.db_index], keys)])
+
+    def _check_slots(
+        self, context: Context, slots: Sequence[int], commands: Sequence[Argv] = (), watched: Sequence[bytes] = ()
     ) -> None:
-        """Check that the keys share a slot, that this shard serves it, and that no lock is in the way of the
-        ``commands`` that use them, or of those that are ``watched``.
+        """Check that the slots are all the same, that this shard serves it, and that no lock is in the way of the
+        ``commands`` that use it, or of the keys that are ``watched``.
         """
-        if not keys:
+        if not slots:
             return
         if context.db_index in self._remote:
             raise RemoteDatabase.refusal()
-        slot = key_slot(keys[0])
-        for key in keys[1:]:
-            if key_slot(key) != slot:
-                self._check_several_slots(context, keys)
-                return
+        if slots.count(slot := slots[0]) < len(slots):
+            self._check_several_slots(context, slots)
+            return
         if self._states[slot] != LOCKED:
             if not is_served(context.keyspace, slot):
                 raise SlotError(slot)
         elif commands:
-            claim = claim_of(context.keyspace, commands, context.version, watched)
+            claim = claim_of(context.keyspace, context.db_index, commands, context.version, watched)
             # A command for another key of the slot must not overtake a refused one, which may be its client's.
             if slot in context.refused_slots or self._locks.refuses(context.keyspace, claim):
                 context.refused_slots.add(slot)
                 raise SlotError(slot)
 
     @versioned
-    def _check_several_slots(self, context: Context, keys: Sequence[bytes]) -> None:
+    def _check_several_slots(self, context: Context, slots: Sequence[int]) -> None:
         """Accept several slots only from the start of a plan until the only shard gives up its first slot. Commands that
         were sent while the cluster was unsharded are still arriving then.
         """
         if not context.keyspace.rebalancing or FOREIGN in self._states:
             raise CrossSlotError
-        for slot in map(key_slot, keys):
+        for slot in slots:
             if self._states[slot] != OWNED:
                 raise SlotError(slot)
 
 
-def _checked_keys(context: Context, argv: Argv) -> list[bytes]:
+def _may_use_old_counter(argv: Argv) -> bool:
+    """Return whether this looks like a lock of a Python client that takes the cluster for unsharded. It must get
+    CROSSSLOT even if a rule places both keys, or its fencing tokens would be too low (:mod:`raftkv.client.lock`).
+    """
+    script = unwrap_script(argv)
+    if len(script) != 7 or script[0].upper() not in SCRIPTS or script[2] != b"2" or is_proxied(argv):
+        return False
+    return script[4] == script[3] + b":fence" and key_slot(script[3]) != key_slot(script[4])
+
+
+def _checked_slots(context: Context, argv: Argv) -> list[int]:
+    if context.keyspace.placement.rules and _may_use_old_counter(argv):
+        raise CrossSlotError
     argv = unwrap_script(argv)
     command = data_command(argv, context.version)
     if (locked := context.keyspace.locked_slots) and command is not None and writes_all_shards(command):
         raise SlotError(min(locked))
     check_flush(context.keyspace, command, "TRYAGAIN")
     check_prefix(command, argv, context.version)
-    return slot_keys(command, argv)
+    placement = context.keyspace.placement
+    if placement.databases and len(argv) == 2 and argv[0].upper() == b"SELECT":
+        placement.check_together(context.db_index, parse_int(argv[1]))
+    return slots_of(command, slot_keys(command, argv), placement[context.db_index])

@@ -11,10 +11,11 @@ from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.slots import data_command, slot_keys, writes_all_shards, writes_prefix
+from raftkv.commands.slots import data_command, slot_keys, slots_of, writes_all_shards, writes_prefix
 from raftkv.errors import CommandError
+from raftkv.protocol.slots import SlotOf
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import LOCKED, OWNED, SLOTS, key_slot
+from raftkv.store.slots import LOCKED, OWNED, SLOTS
 from raftkv.versions import LATEST
 
 _LINKING_GROUPS: Final = frozenset({"scripting", "timeseries"})
@@ -47,33 +48,41 @@ EVERYTHING: Final = Claim(frozenset(range(SLOTS)))
 
 
 def claim_of(
-    keyspace: Keyspace, commands: Sequence[Argv], version: int, keys: Iterable[bytes] = (), *, writes: bool = False
+    keyspace: Keyspace,
+    database: int,
+    commands: Sequence[Argv],
+    version: int,
+    keys: Iterable[bytes] = (),
+    *,
+    writes: bool = False,
 ) -> Claim:
     """Return the claim of ``commands``, and of further ``keys``, which may be written if ``writes`` is set."""
-    names, is_exact = {*keys}, True
+    names, is_exact, slot_of = {*keys}, True, keyspace.placement[database]
+    slots = {*map(slot_of, names)}
     for argv in map(unwrap_script, commands):
         command = data_command(argv, version)
         if command is not None and (writes_all_shards(command) or writes_prefix(command, argv)):
             return EVERYTHING
         try:
-            names.update(slot_keys(command, argv))
+            names.update(own := slot_keys(command, argv))
         except CommandError:
             continue  # it will fail without using a key
+        slots.update(slots_of(command, own, slot_of))
         if command is not None:
             writes |= command.write
             is_exact = is_exact and not _may_use_other_keys(command, argv)
     if writes and keyspace.write_gate is not None:  # a hook may use any key of the slot
         is_exact = False
-    return Claim(frozenset(map(key_slot, names)), frozenset(names) if is_exact else None, writes)
+    return Claim(frozenset(slots), frozenset(names) if is_exact else None, writes)
 
 
 def claim_of_refused(
-    keyspace: Keyspace, commands: Sequence[Argv], slots: Iterable[int], watched: Iterable[bytes]
+    keyspace: Keyspace, database: int, commands: Sequence[Argv], slots: Iterable[int], watched: Iterable[bytes]
 ) -> Claim:
     """Return what must be free of locks for commands that were refused for ``slots``. A script without declared keys
     may use any slot.
     """
-    claim = claim_of(keyspace, commands, LATEST, watched, writes=True)
+    claim = claim_of(keyspace, database, commands, LATEST, watched, writes=True)
     return claim if claim.slots.issuperset(slots) else EVERYTHING
 
 
@@ -110,9 +119,9 @@ class Locks:
                 if states[slot] == LOCKED:
                     states[slot] = OWNED
 
-    def covers(self, key: bytes) -> bool:
+    def covers(self, slot_of: SlotOf, key: bytes) -> bool:
         """Return whether any holder has locked ``key``, by name or with its whole slot."""
-        if holders := self.by_slot.get(key_slot(key)):
+        if holders := self.by_slot.get(slot_of(key)):
             for claim in holders.values():  # a generator would double the cost, which expiry pays for thousands of keys
                 if claim.keys is None or key in claim.keys:
                     return True
@@ -144,6 +153,8 @@ class Locks:
 def _has_expired_keys(keyspace: Keyspace, claim: Claim) -> bool:
     never = keyspace.now_ms + 1
     for database in keyspace.overdue():
+        if claim.keys is None and not claim.slots.isdisjoint(keyspace.placement.slots):
+            return True  # placed keys may be in any bucket
         keys = (key for slot in claim.slots for key in database.bucket(slot)) if claim.keys is None else claim.keys
         if any(database.expiries.get(key, never) < never or database.has_expired_fields(key) for key in keys):
             return True

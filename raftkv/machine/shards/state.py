@@ -38,6 +38,7 @@ from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import check_may_shard, extensions_of
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.placement import Placement
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
 
 NOT_STAGED: Final = "are not staged here"
@@ -210,6 +211,7 @@ class ShardState:
             )
         eventual = order.directory.eventual if order.number else self._host.eventual
         self.number, self.directory = order.number, replace(order.directory, eventual=eventual)
+        keyspace.placement = Placement(order.directory.placement or ())
         self._install_guard(keyspace)
         for extension in extensions_of(keyspace):
             extension.enlist(order.number)

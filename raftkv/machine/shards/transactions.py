@@ -125,7 +125,7 @@ def claim_of_part(keyspace: Keyspace, part: Part, version: int = LATEST) -> Clai
     if part.commands and part.commands[-1] == orders.LOCK_ALL:
         return EVERYTHING
     keys = [*part.keys, *(watched.key for watched in part.watches)]
-    return claim_of(keyspace, part.commands, version, keys, writes=part.writes)
+    return claim_of(keyspace, part.database, part.commands, version, keys, writes=part.writes)
 
 
 class TransactionState:
@@ -174,7 +174,7 @@ class TransactionState:
 
     def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool:
         """If a transaction has locked a key of ``undo``, keep the commands until it ends, and return True."""
-        blockers = {*self.locks.blockers(claim_of(self._host.keyspace, undo, LATEST))}
+        blockers = {*self.locks.blockers(claim_of(self._host.keyspace, database, undo, LATEST))}
         first = next((item for transaction, item in self.prepared.items() if transaction in blockers), None)
         if first is not None:
             first.put_backs.append((database, [*undo]))

@@ -24,7 +24,6 @@ from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import EXTENSION_TYPES, extensions_of
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
-from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ContainerType
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
 
@@ -131,13 +130,12 @@ def _parts(machine: SlotData, slots: range) -> Iterator[UnreadPart]:
     part, size, count = UnreadPart(), 0, 0
     for number, database in enumerate(machine.keyspace.databases):
         table = None
-        for slot in slots if database.size else ():
-            bucket = database.bucket(slot)
-            for key in [*bucket]:
+        for _, keys in database.keys_by_slot(slots):
+            for key in [*keys]:
                 if size >= PART_BYTES or count >= PART_KEYS:
                     yield part
                     part, table, size, count = UnreadPart(), None, 0, 0
-                if (value := bucket.get(key)) is None:  # it has expired meanwhile
+                if (value := database.stored(key)) is None:  # it has expired meanwhile
                     continue
                 if table is None:
                     part.content.tables.append(table := _Table(number))
@@ -170,7 +168,7 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
         values = [value for table in part.tables for value in _values(table)]
         extensions = extension_records([data])
         for name, record in extensions:
-            EXTENSION_TYPES[name].check_slots(record, slots)
+            EXTENSION_TYPES[name].check_slots(record, slots, keyspace.placement)
     except UNREADABLE:
         raise CommandError("the staged keys cannot be read") from None
     others = [value for value in values if type(value) is not bytes]
@@ -178,7 +176,7 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
     if any(isinstance(value_type_of(value), ContainerType) and not len(value) for value in others):
         raise CommandError("a staged key is an empty container")
     if not (
-        all(slot in slots for table in part.tables for slot in set(map(key_slot, table.keys)))
+        all(slot in slots for table in part.tables for slot in set(map(keyspace.placement[table.database], table.keys)))
         and all(belongs_to(item, slots) for item in part.records.values())
     ):
         raise CommandError("the staged keys do not belong to the slots of their move")
@@ -240,7 +238,7 @@ def expire_slots(keyspace: Keyspace, slots: range, on_expired: OnExpired) -> int
             removed += database.delete_all(expired)
             on_expired(keyspace.databases.index(database), expired)
             for key in database.keys_with_expired_fields():
-                if key_slot(key) in slots:
+                if database.slot_of(key) in slots:
                     database.expire_fields(key)
     return removed
 
@@ -257,7 +255,7 @@ def drop_slots(machine: SlotData, slots: range) -> None:
 
 
 def _keys(database: Database, slots: range) -> list[bytes]:
-    return [key for slot in slots for key in database.bucket(slot)]
+    return [key for _, keys in database.keys_by_slot(slots) for key in keys]
 
 
 def _values(table: _Table) -> list[Any]:

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final, Literal, Protocol, TypeAlias
 
 import msgspec
+from msgspec import UNSET
 
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.batch import Group
@@ -26,6 +27,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
 from raftkv.serialization import encode_msgpack
 from raftkv.server.blocking.blocked_clients import BlockedClients, EncodedReply
+from raftkv.store.slots import SLOTS
 
 BLOCKING_MARK: Final = b"W"
 """The type prefix of these messages. A forwarding message, which is a MessagePack array, cannot start with it."""
@@ -180,8 +182,12 @@ class ReplyDispatcher:
         self._must_resubmit = True
         self._schedule()
 
+    def _leaving_slots(self) -> range:
+        """Return the slots whose keys may be about to get another owner."""
+        return self._machine.keyspace.frozen_slots if self._machine.shards.directory.placing is UNSET else range(SLOTS)
+
     def _on_shards_changed(self) -> None:
-        if self._machine.keyspace.frozen_slots and self._clients.origin in self._machine.blocked.by_origin:
+        if self._leaving_slots() and self._clients.origin in self._machine.blocked.by_origin:
             self._schedule()
 
     def _check_leader(self) -> bool:
@@ -219,9 +225,9 @@ class ReplyDispatcher:
         if not self._awaits_room and self._machine.blocked.needs_confirmations(self._clients.origin):
             self._awaits_room = True
             self._when_room(self._confirm_large)
-        if frozen := self._machine.keyspace.frozen_slots:
+        if leaving := self._leaving_slots():
             for blocked in [*self._machine.blocked.by_origin.get(self._clients.origin, {}).values()]:
-                if blocked.may_return_to(frozen):
+                if blocked.may_return_to(leaving, self._machine.keyspace.placement):
                     self._clients.confirm(blocked.client)
 
     def _confirm_large(self) -> None:

@@ -155,7 +155,7 @@ async def _commit(context: ServerContext, kind: int, commands: list[Argv], watch
                 raise BusyError(
                     f"slot {slot} stayed locked for request_timeout_ms; nothing was done, try again"
                 ) from None
-        claim = claim_of_refused(node.machine.keyspace, commands, [slot], ())
+        claim = claim_of_refused(node.machine.keyspace, context.client.db, commands, [slot], ())
         await completed(partial(_take_turn, context, claim))
 
 

@@ -17,7 +17,8 @@ from raftkv.serialization import encode_json
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help, printable
 from raftkv.server.context import ServerContext
-from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Rebalance, Remove
+from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Place, Rebalance, Remove, Unplace
+from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.store.slots import SLOTS
 from raftkv.util.setting_types import Members, is_wildcard, split_address
 
@@ -48,6 +49,22 @@ def _name(word: bytes, what: str) -> str:
     if not 0 < len(word) <= _NAME_BYTES_MAX:
         raise CommandError(f"{what} must have 1 to {_NAME_BYTES_MAX} characters")
     return printable(word, what)
+
+
+def _placed(words: Argv) -> tuple[tuple[bytes, ...], tuple[int, ...], dict[str, bool]]:
+    """Return the prefixes, the databases and the options."""
+    prefixes, databases = set[bytes](), set[int]()
+    while len(words) > 1 and (kind := words[0].upper()) in {b"PREFIX", b"DB"}:
+        if kind == b"DB":
+            databases.add(_number(words[1], "database", DATABASES_MAX))
+        elif 0 < len(words[1]) <= _NAME_BYTES_MAX:
+            prefixes.add(words[1])
+        else:
+            raise CommandError(f"a prefix must have 1 to {_NAME_BYTES_MAX} bytes")
+        words = words[2:]
+    if not (prefixes or databases):
+        raise CommandError("syntax error")
+    return tuple(sorted(prefixes)), tuple(sorted(databases)), _options(words)
 
 
 async def _administer(context: ServerContext, change: Change) -> Reply:
@@ -122,6 +139,33 @@ async def shards_move(context: ServerContext, argv: Argv) -> Reply:
     first, last = (_number(word, "slot", SLOTS) for word in argv[2:4])
     target = _number(argv[4], "shard", SHARDS_MAX)
     return await _administer(context, MoveSlots(first, last, target, **_options(argv[5:])))
+
+
+@_change_command(
+    "RAFT.SHARDS PLACE",
+    arity=-5,
+    since="raftkv 0.3.0",
+    syntax="shard <PREFIX prefix | DB index> [<PREFIX prefix | DB index> ...] [DRYRUN] [FORCE]",
+    summary="Keep the keys with these prefixes, and those of these databases, together in one slot of a shard. If they "
+    "have a rule already, move them there. Return the plan as JSON.",
+    complexity="O(N) with N the number of keys",
+)
+async def shards_place(context: ServerContext, argv: Argv) -> Reply:
+    prefixes, databases, options = _placed(argv[3:])
+    return await _administer(context, Place(prefixes, databases, _number(argv[2], "shard", SHARDS_MAX), **options))
+
+
+@_change_command(
+    "RAFT.SHARDS UNPLACE",
+    arity=-4,
+    since="raftkv 0.3.0",
+    syntax="<PREFIX prefix | DB index> [<PREFIX prefix | DB index> ...] [DRYRUN] [FORCE]",
+    summary="Remove the rule that has these prefixes and databases, and return the plan as JSON.",
+    complexity="O(N) with N the number of keys",
+)
+async def shards_unplace(context: ServerContext, argv: Argv) -> Reply:
+    prefixes, databases, options = _placed(argv[2:])
+    return await _administer(context, Unplace(prefixes, databases, **options))
 
 
 @_change_command(

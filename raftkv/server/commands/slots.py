@@ -31,7 +31,7 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
         if [word.upper() for word in argv[1:]] != [b"OWNED"]:
             raise syntax_error()
         return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == number]
-    view = node.shards.control.view
+    view, placed = node.shards.control.view, node.machine.keyspace.placement.prefixes_in(context.client.db)
     return {
         b"shard": number,
         b"eventual": int(context.client.db in state.directory.eventual),
@@ -40,7 +40,7 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
             [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation
         ],
         b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
-    }
+    } | ({b"placed": [[*pair] for pair in placed]} if placed else {})
 
 
 @command(

@@ -9,13 +9,12 @@ from raftkv.commands.registry import Argv, command, lookup
 from raftkv.commands.traits import KeyPrefix
 from raftkv.errors import CommandError
 from raftkv.machine.changes import Interest
-from raftkv.machine.shards.state import ShardState
+from raftkv.machine.machine import StateMachine
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.tokens import parse_token
 from raftkv.server.client_state import Client, completed
 from raftkv.server.context import ServerContext
 from raftkv.server.watch import ShardedError
-from raftkv.store.slots import key_slot
 
 _SINCE = "raftkv 0.1.0"
 _SYNTAX = "<KEY key | PREFIX prefix> [KEY key | PREFIX prefix ...] [FROM index | AFTER position] [MOVES]"
@@ -90,7 +89,11 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     client.watch_command = argv
     context.node.access.check(client, lookup(argv), argv)  # its permissions may have changed during the barrier
     shards = context.node.machine.shards
-    if not follows_moves and shards.number is not None and not all(_is_local(shards, item) for item in interests):
+    if (
+        not follows_moves
+        and shards.number is not None
+        and not all(_is_local(context.node.machine, item) for item in interests)
+    ):
         raise ShardedError("some of the keys may be on other shards")
     index = await context.node.watch_service.watch(client, interests, first, follows_moves=follows_moves)
     if not follows_moves:
@@ -103,8 +106,9 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     }
 
 
-def _is_local(shards: ShardState, interest: Interest) -> bool:
-    return not interest.is_prefix and shards.map.owner(key_slot(interest.name)) == shards.number
+def _is_local(machine: StateMachine, interest: Interest) -> bool:
+    slot = machine.keyspace.placement[interest.database](interest.name)
+    return not interest.is_prefix and machine.shards.map.owner(slot) == machine.shards.number
 
 
 @command(

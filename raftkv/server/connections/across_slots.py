@@ -25,11 +25,10 @@ from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand
 from raftkv.server.connections.admission import take_transaction
 from raftkv.server.connections.connection import Connection
-from raftkv.server.connections.held_replies import keys_of
 from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.keys import keys_of, slots_in
 from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Transaction, Watch
-from raftkv.store.slots import key_slot
 
 _LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
 """The server commands that run with a transaction's data commands."""
@@ -41,7 +40,7 @@ def can_reach_any_key(_version: int) -> bool:
     return True
 
 
-def spans_slots(node: ConnectionHost, queue: Sequence[ResolvedCommand]) -> bool:
+def spans_slots(node: ConnectionHost, database: int, queue: Sequence[ResolvedCommand]) -> bool:
     """Return whether commands may use the keys of several slots."""
     if can_reach_any_key(node.machine.cluster_version) and any(
         item.argv[0].upper() in SCRIPTS or reads_other_slots(item.command, item.argv) for item in queue
@@ -55,7 +54,7 @@ def spans_slots(node: ConnectionHost, queue: Sequence[ResolvedCommand]) -> bool:
         return True
     if any(writes_prefix(item.command, item.argv) for item in queue):
         return True
-    return len({key_slot(key) for item in queue for key in keys_of(item.argv)}) > 1
+    return len(slots_in((item.argv for item in queue), node.machine.keyspace.placement[database])) > 1
 
 
 def transact(

@@ -28,6 +28,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import OBJECT_BYTES, RequestParser
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
+from raftkv.protocol.slots import SlotOf
 from raftkv.server.blocking import Recipient
 from raftkv.server.client_state import SMALL_BYTES, SOCKET_BYTES, Client, PendingRequest, ResolvedCommand
 from raftkv.server.connections.admission import attach_rights
@@ -177,6 +178,15 @@ class Connection(asyncio.Protocol):
         """The read path for the selected database and consistency level."""
         self.writer: WritePath = node.forwarder
         """The write path for the selected database."""
+
+    @property
+    def database(self) -> int:
+        return self.client.db
+
+    @property
+    def slot_of(self) -> SlotOf:
+        """The function that returns the slot of a key in the selected database."""
+        return self.node.machine.keyspace.placement[self.client.db]
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -22,6 +22,7 @@ from typing import Final, TypeAlias
 
 from raftkv.access.scripts import ask_for_reads, no_rights_error
 from raftkv.commands.registry import TABLE, Argv
+from raftkv.commands.slots import slots_of
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
@@ -66,7 +67,6 @@ from raftkv.server.connections.script_kill import kill_script
 from raftkv.server.connections.sessions import is_pipelined_session_request, session_open, session_run
 from raftkv.server.connections.state import CLOSED, RUNNING, SUSPENDED, WAITING
 from raftkv.server.connections.transactions import exec_, watch
-from raftkv.store.slots import key_slot
 
 Special: TypeAlias = Callable[[Connection, ResolvedCommand], Reply]
 """A handler that runs in place of a command's own, and may return an awaitable or PENDING."""
@@ -445,7 +445,7 @@ class Dispatcher:
         shards = self.node.machine.shards
         if shards.number is None or (self.client.eventual and resolved.command.group != "pubsub"):
             return False
-        slot, *others = {*map(key_slot, resolved.command.keys_of(resolved.argv))}
+        slot, *others = {*slots_of(resolved.command, resolved.command.keys_of(resolved.argv), self.connection.slot_of)}
         if others:
             return bool(self._reject(resolved.argv, resolved, CrossSlotError()))
         if shards.map.owner(slot) == shards.number:

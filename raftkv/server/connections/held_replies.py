@@ -18,16 +18,16 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from raftkv import fast
-from raftkv.access.scripts import unwrap_script
-from raftkv.commands.registry import Argv, lookup
-from raftkv.errors import BusyError, CommandError, InvariantError, RaftKVError
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, InvariantError, RaftKVError
 from raftkv.fast.plain import READ
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.slots import SlotOf
 from raftkv.server.client_state import Client, is_stored, slot_of_reply
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
+from raftkv.server.connections.keys import keys_of, slots_in
 from raftkv.server.connections.redirector import Redirected, Verdicts
 from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline, ReplyQueue
-from raftkv.store.slots import key_slot
 
 
 class HoldingConnection(Redirected, Protocol):
@@ -38,6 +38,9 @@ class HoldingConnection(Redirected, Protocol):
     replies: ReplyQueue
     reader: ReadPath
     writer: WritePath
+
+    @property
+    def slot_of(self) -> SlotOf: ...
 
 
 @dataclass(slots=True)
@@ -99,12 +102,17 @@ class HeldReplies:
 
     def _handle_overtaking(self) -> None:
         waiting: defaultdict[int, list[tuple[_Outcome, int]]] = defaultdict(list)
+        slot_of = self._connection.slot_of
         for outcome in self._outcomes:
             for at in range(len(outcome.replies)):
                 if at in outcome.refused:
                     if not outcome.is_stored(at):
                         waiting[outcome.refused[at]].append((outcome, at))
-                elif waiting and at not in outcome.failed and (slot := _slot_of(outcome.commands_at(at))) in waiting:
+                elif (
+                    waiting
+                    and at not in outcome.failed
+                    and (slot := _slot_of(outcome.commands_at(at), slot_of)) in waiting
+                ):
                     if self._reads:
                         outcome.refused[at] = slot
                     else:
@@ -193,19 +201,10 @@ def _merge_repeated(outcome: _Outcome) -> None:
             del outcome.refused[at]
 
 
-def _slot_of(commands: Sequence[Argv]) -> int:
+def _slot_of(commands: Sequence[Argv], slot_of: SlotOf) -> int:
     """Return the slot of commands, or -1 unless they have exactly one."""
-    slots = {key_slot(key) for argv in commands for key in keys_of(argv)}
+    slots = slots_in(commands, slot_of)
     return slots.pop() if len(slots) == 1 else -1
-
-
-def keys_of(argv: Argv) -> list[bytes]:
-    """Return the keys of a command, or none if it is malformed."""
-    try:
-        argv = unwrap_script(argv)
-        return lookup(argv).keys_of(argv)
-    except CommandError:
-        return []
 
 
 def _overtaken_error(slot: int) -> RaftKVError:

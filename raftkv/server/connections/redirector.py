@@ -24,9 +24,11 @@ from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.locks import Claim, claim_of_refused
 from raftkv.replicator import ReadReady
 from raftkv.server.client_state import slot_of_result
+from raftkv.server.connections.keys import keys_of
 from raftkv.server.connections.routing import MovedError, moved_to
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Metrics, Where
+from raftkv.store.slots import key_slot
 from raftkv.versions import SHARDING
 
 Verdicts: TypeAlias = dict[int, RaftKVError | None]
@@ -47,6 +49,8 @@ class Redirected(Protocol):
 
     redirects: bool
 
+    @property
+    def database(self) -> int: ...
     def abandon(self, where: Where, error: Exception) -> None: ...
 
 
@@ -140,8 +144,11 @@ class Redirector(Component):
             return verdict
         return verdict if isinstance(verdict, MovedError | SlotError) else self._moved(connection, slot)
 
-    def _moved(self, connection: Redirected, slot: int) -> RaftKVError:
-        shard = self._owners.owner(slot)
+    def _moved(self, connection: Redirected, slot: int, commands: Sequence[Argv] = ()) -> RaftKVError:
+        shard, placement = self._owners.owner(slot), self._machine.keyspace.placement
+        if connection.redirects and slot in placement.slots:  # a cluster client looks up the key's own hash slot again
+            keys = (key for argv in commands for key in keys_of(argv) if placement[connection.database](key) == slot)
+            slot = next(map(key_slot, keys), slot)
         self._metrics.commands_moved += 1
         return moved_to(slot, self._owners.client_address(shard) or "?:0", None if connection.redirects else shard)
 
@@ -177,7 +184,9 @@ class Redirector(Component):
         machine = self._machine
         if wait.is_current and machine.transactions.locks.are_in_use and (wait.commands or wait.watched):
             wait.is_current = False
-            claim = claim_of_refused(machine.keyspace, wait.commands, wait.slots, wait.watched)
+            claim = claim_of_refused(
+                machine.keyspace, wait.connection.database, wait.commands, wait.slots, wait.watched
+            )
             (wait.take_turn or self._owners.take_turn)(claim, partial(self._has_turn, wait))
         else:
             self._call_soon(self._wake)
@@ -195,7 +204,7 @@ class Redirector(Component):
 
     def _verdict(self, wait: _Wait, slot: int, now: float) -> RaftKVError | None:
         if self._is_settled(wait, slot) and not self._seems_owned(slot):
-            return self._moved(wait.connection, slot)
+            return self._moved(wait.connection, slot, wait.commands)
         if self._shards.number is None and wait.is_current:
             return SlotError(slot)  # a script's reply, which a session stored before version 7
         if now >= wait.deadline:

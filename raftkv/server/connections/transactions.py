@@ -26,10 +26,9 @@ from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
 from raftkv.server.connections.admission import authorize, take_transaction
 from raftkv.server.connections.connection import PENDING, Connection
-from raftkv.server.connections.held_replies import keys_of
+from raftkv.server.connections.keys import slots_in
 from raftkv.server.connections.single_slot import SlotFollower, submit_group
 from raftkv.server.context import ServerContext
-from raftkv.store.slots import key_slot
 from raftkv.versions import LOGGED_PUBLISH
 
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
@@ -69,10 +68,6 @@ def _read_atomically(connection: Connection, commands: list[Argv], done: Applied
     SlotFollower(connection, start, done, commands).run()
 
 
-def _spans_slots(queue: list[ResolvedCommand]) -> bool:
-    return len({key_slot(key) for item in queue for key in keys_of(item.argv)}) > 1
-
-
 def exec_(
     connection: Connection,
     resolved: ResolvedCommand,
@@ -106,7 +101,7 @@ def exec_(
         connection.node.machine.shards.number is not None
         and run is None
         and not client.eventual
-        and _spans_slots(queue)
+        and len(slots_in((item.argv for item in queue), connection.slot_of)) > 1
     ):
         raise CrossSlotError
     publishes = (run is None or is_relayed) and _publishes_in_the_log(connection, commands)

@@ -54,6 +54,10 @@ class Caller:
         """The number of the serving node's shard, or None if the cluster has no shards."""
         return self._node.shards.number if self.is_sharded else None
 
+    def slot_of(self, key: bytes) -> int:
+        """Return the slot of a key in database 0, which a placement rule may have set."""
+        return self._node.machine.keyspace.placement[0](key)
+
     def owner(self, slot: int) -> int:
         """Return the shard that owns a slot, as far as this node knows."""
         return self._node.shards.owner(slot) if self.is_sharded else 0

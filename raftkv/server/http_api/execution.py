@@ -26,7 +26,6 @@ from raftkv.server.http_api.replies import typed_replies
 from raftkv.server.http_api.routing import Plan
 from raftkv.server.http_api.schemas import INDEX, REPLAYED, QueryParams, ReadParams
 from raftkv.server.proxy import keys_in
-from raftkv.store.slots import key_slot
 from raftkv.versions import EXTENSIONS
 
 INDEX_TIMEOUT_S: Final = 2.0
@@ -143,7 +142,8 @@ async def _write_once(connection: LocalConnection, plan: Plan[Any], name: bytes,
 async def _add_shard_token(connection: LocalConnection, commands: list[Argv], headers: dict[str, str]) -> None:
     """Set the header to ``shard:index`` for each shard of the commands' keys, if they all answer in time."""
     with contextlib.suppress(RaftKVError, TimeoutError):
-        slots = {key_slot(key) for argv in commands for key in keys_in(lookup(argv), argv)}
+        slot_of = connection.node.machine.keyspace.placement[connection.client.db]
+        slots = {slot_of(key) for argv in commands for key in keys_in(lookup(argv), argv)}
         async with asyncio.timeout(INDEX_TIMEOUT_S):
             headers[INDEX] = (await connection.node.proxy.token(connection.client, slots)).decode()
 

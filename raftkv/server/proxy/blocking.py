@@ -27,7 +27,6 @@ from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
 from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
 from raftkv.server.proxy.exchange import Exchange, Outcome
 from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in
-from raftkv.store.slots import key_slot
 
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
@@ -43,7 +42,7 @@ class BlockedCommand:
 
     def __init__(self, router: Router, sender: Sender, resolved: ResolvedCommand, timeout_ms: int) -> None:
         self._router, self._sender, self._resolved = router, sender, resolved
-        self._slot = first_slot(keys_in(resolved.command, resolved.argv))
+        self._slot = first_slot(resolved.command, resolved.argv, router.placement[sender.context.db])
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout_ms / 1000 if timeout_ms else None
         self._exchange: Exchange | None = None
@@ -179,9 +178,12 @@ class BlockedCommand:
         for at, key in enumerate(keys, len(argv) - len(keys)):
             if argv[at] == b"$":
                 last = [b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]
-                entries = await self._router.call(own, last, key_slot(key), writes=False)
+                entries = await self._router.call(own, last, self._slot_of(key), writes=False)
                 argv[at] = entries[0][0] if entries else b"0-0"
         return argv
+
+    def _slot_of(self, key: bytes) -> int:
+        return self._router.placement[self._sender.context.db](key)
 
     async def undo(self, reply: bytes) -> None:
         """Put back what a reply holds that could not be delivered."""
@@ -206,7 +208,7 @@ class BlockedCommand:
         needed = command_requirement(argv).version
         is_supported = all(view.cluster_version(shard.number) >= needed for shard in view.shards())
         for step, key in [(argv, undo[0][1])] if is_supported else [(step, step[1]) for step in undo]:
-            if not await self._repeat_until_run(step, key_slot(key)):
+            if not await self._repeat_until_run(step, self._slot_of(key)):
                 break
 
     async def _repeat_until_run(self, argv: Argv, slot: int) -> object:

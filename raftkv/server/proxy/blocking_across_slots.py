@@ -21,7 +21,6 @@ from raftkv.server.connections import caller_of, transact
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
 from raftkv.server.proxy.router import keys_in
-from raftkv.store.slots import key_slot
 
 RETRY_S: Final = 0.1
 PROBE_S: Final = 0.02
@@ -107,7 +106,7 @@ class BlockedAcrossSlots(BlockedCommand):
 
     async def _put_back(self, undo: list[Argv]) -> None:
         """Undo a move between slots atomically. If that fails, the element stays in its destination, as in Redis."""
-        if len({key_slot(step[1]) for step in undo}) == 1:
+        if len({self._slot_of(step[1]) for step in undo}) == 1:
             await super()._put_back(undo)
         elif self._router.node.machine.keyspace.write_gate is None:  # a hook could change the script's element
             (_, destination, count, element), (push, source, _) = undo

@@ -47,7 +47,6 @@ from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, asks_for_notifications
 from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
-from raftkv.store.slots import key_slot
 
 _ENDS: Final = frozenset({"EXEC", "RAFT.ONCE"})
 _SCRIPT_LOAD: Final = "SCRIPT LOAD"
@@ -223,7 +222,7 @@ class ProxyDispatcher(Dispatcher):
             return 0
         client = self.client
         client.socket_state.last_command = resolved.command.full_name
-        slots = {*map(key_slot, keys_in(resolved.command, resolved.argv))}
+        slots = {*map(self.connection.slot_of, keys_in(resolved.command, resolved.argv))}
         kind = BlockedAcrossSlots if len(slots) > 1 else BlockedCommand
         command = kind(self._router, self._sender, resolved, timeout_ms)
         if self.connection.is_half_closed or has_hung_up(self.connection):
@@ -315,7 +314,9 @@ class ProxyDispatcher(Dispatcher):
     def _start_transaction(self, resolved: ResolvedCommand) -> Reply:
         client, queue = self.client, self.client.transaction or []
         version = self.node.machine.cluster_version
-        is_coordinated = self._are_watches_coordinated(version) if client.watches else spans_slots(self.node, queue)
+        is_coordinated = (
+            self._are_watches_coordinated(version) if client.watches else spans_slots(self.node, client.db, queue)
+        )
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"
         if queue or not is_once:
             transactions.was_coordinated = is_coordinated and not client.eventual
@@ -326,7 +327,7 @@ class ProxyDispatcher(Dispatcher):
                 leave_transaction(client)
                 raise
             if queue:
-                transactions.last_slot = first_slot_in(queue)
+                transactions.last_slot = first_slot_in(queue, self.connection.slot_of)
             if is_once:
                 return exec_once_across_slots(self.connection, resolved, transactions.last_slot or 0)
             return exec_across_slots(self.connection)
@@ -377,7 +378,10 @@ class ProxyDispatcher(Dispatcher):
         if command.routing is EVENTUAL:
             replies = await router.ask(EVENTUAL_SHARD, self._sender, [argv], writes=command.write, patient=True)
         else:
-            slot, writes = first_slot(keys_in(command, argv)), command.write or command.group == "pubsub"
+            slot, writes = (
+                first_slot(command, argv, self.connection.slot_of),
+                command.write or command.group == "pubsub",
+            )
             sender = self._sender.but(db=router.sharded_database(0)) if command.group == "pubsub" else self._sender
             replies = await router.run(sender, [argv], [slot], writes=writes, patient=command.name == "MIGRATE")
         return Raw(replies[0])

@@ -31,6 +31,7 @@ from raftkv.fast.plain_proxy import Part
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.stepper import SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.slots import SlotOf
 from raftkv.server.client_state import (
     SMALL_BYTES,
     SOCKET_BYTES,
@@ -44,11 +45,10 @@ from raftkv.server.connections import can_reach_any_key, transact
 from raftkv.server.proxy.collected import CollectedReplies, Replies
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange, lost
-from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
+from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.upstream import SCRIPT_NAME, TOO_LARGE
 from raftkv.server.telemetry import contain, containment
-from raftkv.store.slots import key_slot
 
 STRAGGLER_S: Final = 0.1
 """How long the clients of a shared batch wait for a shard that only others need."""
@@ -108,7 +108,7 @@ class Scatter:
         """Send the commands."""
         router, request, sender = self._router, self._request, self._sender
         raw = request.raw or encode_commands(request.commands)
-        found = split_by_shard(raw, request.count, router.owners, key_positions())
+        found = self._split(raw, request.count)
         if found is None or not router.scripts.are_shared(raw) or _has_pipelined_script(request, raw):
             self._start_rows()
             return
@@ -124,6 +124,10 @@ class Scatter:
             if not exchange.try_start(partial(self._answered, index)):
                 router.spawn(self._continue(index, exchange))
 
+    def _split(self, raw: bytes, count: int) -> tuple[bytes, list[Part]] | None:
+        placed = self._router.placement.prefixes_in(self._sender.context.db)
+        return split_by_shard(raw, count, self._router.owners, key_positions(), placed)
+
     def _start_rows(self) -> None:
         """Handle a request with a command whose keys only its declaration can find, or are not in one slot, or with a script
         that must be copied first.
@@ -134,7 +138,7 @@ class Scatter:
             return
         plain = []
         for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
-            is_plain = split_by_shard(raw, size, router.owners, key_positions()) and router.scripts.are_shared(raw)
+            is_plain = self._split(raw, size) and router.scripts.are_shared(raw)
             if is_plain and not (size > 1 and SCRIPT_NAME.search(raw)):
                 plain.append(at)
             else:
@@ -286,7 +290,8 @@ async def run_parsed(router: Router, sender: Sender, commands: list[Argv], clien
     if not (eventual := router.is_eventual(sender.context.db)):
         await router.scripts.share(commands, is_coordinated=False)
     reaches_any_key = can_reach_any_key(router.node.machine.cluster_version)
-    steps = [_Step(argv, eventual=eventual, reaches_any_key=reaches_any_key) for argv in commands]
+    slot_of = router.placement[sender.context.db]
+    steps = [_Step(argv, slot_of, eventual=eventual, reaches_any_key=reaches_any_key) for argv in commands]
     at = 0
     with closing(Replies(router.collected, len(steps))) as replies:
         for same in _in_turns(steps):
@@ -362,7 +367,7 @@ class _Step:
 
     __slots__ = ("argv", "authorized", "handler", "is_script", "slot", "writes")
 
-    def __init__(self, argv: Argv, *, eventual: bool, reaches_any_key: bool) -> None:
+    def __init__(self, argv: Argv, slot_of: SlotOf, *, eventual: bool, reaches_any_key: bool) -> None:
         self.authorized = argv
         self.argv = script = unwrap_script(argv)  # the shard attaches the user's permissions itself
         self.handler: Handler | None = None
@@ -371,8 +376,8 @@ class _Step:
         if isinstance(resolved := resolve(script), ResolvedCommand):
             self.handler = spanning_handler(resolved.command.full_name, eventual=eventual)
             keys = keys_in(resolved.command, script)
-            self.slot, self.writes = first_slot(keys), resolved.command.write
-            spans_slots = any(key_slot(key) != self.slot for key in keys) or writes_prefix(resolved.command, script)
+            self.slot, self.writes = next(map(slot_of, keys), None), resolved.command.write
+            spans_slots = any(slot_of(key) != self.slot for key in keys) or writes_prefix(resolved.command, script)
             if reaches_any_key and not eventual:
                 self.is_script = script[0].upper() in SCRIPTS
                 spans_slots = spans_slots or reads_other_slots(resolved.command, script)

@@ -296,11 +296,16 @@ class UpstreamReceiver(Dispatcher):
             self._pool.heartbeats.watch(self._proxy.run_id, self._withdraw)
 
     def _with_slots(self, replies: list[Reply]) -> Reply:
-        """Add the ranges of slots that this shard owns. No entry is applied between the read and this call."""
+        """Add the ranges of slots that this shard owns, and 1 if the database has placement rules. No entry is applied
+        between the read and this call.
+        """
         state, (reply,) = self.node.machine.shards, replies
         if isinstance(reply, RaftKVError):
             return reply
-        return [[[item.first, item.last] for item in state.map.ranges() if item.shard == state.number], reply]
+        ranges = [[item.first, item.last] for item in state.map.ranges() if item.shard == state.number]
+        return (
+            [ranges, reply, 1] if self.node.machine.keyspace.placement.prefixes_in(self.client.db) else [ranges, reply]
+        )
 
 
 def _is_failure(command: Command, value: Reply) -> bool:

@@ -9,18 +9,20 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
+from raftkv.commands.slots import slots_of
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
 from raftkv.fast import advance_replies, split_replies
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.sessions import ANONYMOUS
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.slots import SlotOf
 from raftkv.routing.retries import Attempts
 from raftkv.routing.slots import owner_table, parse_redirect
 from raftkv.server.client_state import ResolvedCommand, resolve
@@ -33,7 +35,7 @@ from raftkv.server.proxy.scripts import SharedScripts
 from raftkv.server.proxy.sessions import Sessions
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.store.keyspace import DATABASES
-from raftkv.store.slots import key_slot
+from raftkv.store.placement import Placement
 
 MOVED: Final = b"-MOVED "
 EVENTUAL_SHARD: Final = 0
@@ -105,10 +107,16 @@ class Router:
         """Return a database that every shard has, for commands that do not depend on it."""
         return next((db for db in (preferred, *range(DATABASES)) if not self.is_eventual(db)), preferred)
 
+    @property
+    def placement(self) -> Placement:
+        """The placement rules of this node's shard. Like :attr:`owners`, they are hints."""
+        return self.node.machine.keyspace.placement
+
     def owner(self, db: int, slot: int | None) -> int:
-        """Return the presumed owner of a slot. Commands without a key run on this node's shard."""
+        """Return the presumed owner of a slot. Commands without a key run on this node's shard, or their database's."""
         if self.is_eventual(db):
             return EVENTUAL_SHARD
+        slot = self.placement.databases.get(db) if slot is None else slot
         return self.home if slot is None else self.owners[slot]
 
     def moved_slot(self, reply: bytes) -> int | None:
@@ -187,7 +195,8 @@ class Router:
             await self._redirect(sender, commands, replies, writes=writes, patient=patient)
             while NOT_RUN in items and replies.size <= self.node.settings.client_output_buffer_limit:
                 rest = [at for at, reply in enumerate(items) if reply == NOT_RUN]
-                shards = {at: self.owner(sender.context.db, _slot_of(commands[at])) for at in rest}
+                db = sender.context.db
+                shards = {at: self.owner(db, _slot_of(commands[at], self.placement[db])) for at in rest}
                 await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
                 await self._redirect(sender, commands, replies, writes=writes, patient=patient)
                 if all(items[at] == NOT_RUN for at in rest):  # a script of an earlier release may return this
@@ -297,11 +306,11 @@ def keys_in(command: Command, argv: Argv) -> list[bytes]:
         return []
 
 
-def _slot_of(argv: Argv) -> int | None:
+def _slot_of(argv: Argv, slot_of: SlotOf) -> int | None:
     resolved = resolve(unwrap_script(argv))
-    return first_slot(keys_in(resolved.command, resolved.argv)) if isinstance(resolved, ResolvedCommand) else None
+    return first_slot(resolved.command, resolved.argv, slot_of) if isinstance(resolved, ResolvedCommand) else None
 
 
-def first_slot(keys: Iterable[bytes]) -> int | None:
+def first_slot(command: Command, argv: Argv, slot_of: SlotOf) -> int | None:
     """Return the slot of the first key. Its owner refuses a command with keys in other slots."""
-    return next(map(key_slot, keys), None)
+    return next(iter(slots_of(command, keys_in(command, argv)[:1], slot_of)), None)

@@ -44,6 +44,7 @@ _OWNED: Final = [b"RAFT.SLOTS", b"OWNED"]
 class _Surveyed(NamedTuple):
     ranges: list[list[int]]
     reply: Any
+    has_placed_keys: int = 0
 
 
 @cache
@@ -140,7 +141,10 @@ async def _scan(routing: Routing, router: Router, sender: Sender, argv: Argv) ->
     assert routing.parse is not None
     slot = routing.parse(argv)
     async for attempt in router.attempts():
-        for ranges, reply in await _survey(router, sender, argv, router.shards() if attempt else [router.owners[slot]]):
+        found = await _survey(router, sender, argv, router.shards() if attempt else [router.owners[slot]])
+        for ranges, reply, has_placed_keys in found:
+            if has_placed_keys:  # they are listed with their own hash slots, but by another shard
+                return _shortest_page([*(await _read_all_slots(router, sender, argv)).values()])
             end = slot
             for first, last in sorted(ranges):
                 if first <= end <= last:
@@ -152,6 +156,14 @@ async def _scan(routing: Routing, router: Router, sender: Sender, argv: Argv) ->
                 return [b"%d" % (end % SLOTS), [item for item in items if end == SLOTS or _slot_of(item) < end]]
         router.node.shards.refresh()
     raise BusyError(STILL_MOVING)
+
+
+def _shortest_page(pages: list[Any]) -> Reply:
+    """Merge the pages of all shards, up to where the first has stopped. That may be within a slot."""
+    cursors = [int(cursor) for cursor, _ in pages]
+    end, within = min(((cursor % SLOTS, cursor // SLOTS) for cursor in cursors if cursor), default=(SLOTS, 0))
+    items = [item for _, page in pages for item in page if _slot_of(item) < end + bool(within)]
+    return [b"%d" % (end % SLOTS + within * SLOTS), sorted(items, key=_slot_of)]
 
 
 def _slot_of(item: bytes | dict[bytes, bytes]) -> int:

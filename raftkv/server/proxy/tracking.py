@@ -27,7 +27,6 @@ from raftkv.server.proxy.feed import Feed, open_feed
 from raftkv.server.proxy.router import Router
 from raftkv.server.telemetry import contain
 from raftkv.server.tracking import Tracking
-from raftkv.store.slots import key_slot
 
 BARRIER_EVERY_S: Final = 0.5
 ANSWER_S: Final = 1.5
@@ -96,8 +95,8 @@ class ProxyTracking:
 
     def end(self, client: Client, flight: Flight | None, keys: Iterable[bytes]) -> None:
         """Record that the replies are being sent: invalidate the keys that may be stale already, and track the rest."""
-        keys, owners = {*keys}, self._router.owners
-        unfollowed = {key for key in keys if owners[key_slot(key)] not in self._live}
+        keys, owners, slot_of = {*keys}, self._router.owners, self._router.placement[client.db]
+        unfollowed = {key for key in keys if owners[slot_of(key)] not in self._live}
         self._table.read_elsewhere(client, unfollowed)
         self._table.end(client, flight, keys - unfollowed)
 

@@ -14,31 +14,31 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.routing import BUSY_SHARD
-from raftkv.commands.slots import writes_all_shards
+from raftkv.commands.slots import slots_of, writes_all_shards
 from raftkv.errors import SESSIONS_FULL, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
+from raftkv.protocol.slots import SlotOf
 from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import lost
-from raftkv.server.proxy.router import MOVED, Router, each_reply, first_slot, keys_in
+from raftkv.server.proxy.router import MOVED, Router, each_reply, keys_in
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.upstream import Destination, Upstream
-from raftkv.store.slots import key_slot
 
 _PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBLISH", "SPUBLISH"})
 """The server commands that mean the same on any shard, and so may share a transaction with keys."""
 _SESSIONS_FULL: Final = f"{SESSIONS_FULL}\r\n".encode()
 
 
-def _slots_in(queue: list[ResolvedCommand]) -> set[int]:
-    return {key_slot(key) for item in queue for key in keys_in(item.command, item.argv)}
+def _slots_in(queue: list[ResolvedCommand], slot_of: SlotOf) -> list[int]:
+    return [slot for item in queue for slot in slots_of(item.command, keys_in(item.command, item.argv), slot_of)]
 
 
-def first_slot_in(queue: list[ResolvedCommand]) -> int | None:
+def first_slot_in(queue: list[ResolvedCommand], slot_of: SlotOf) -> int | None:
     """Return the slot of a transaction's first key, with which the result of RAFT.ONCE is kept."""
-    return first_slot(key for item in queue for key in keys_in(item.command, item.argv))
+    return next(iter(_slots_in(queue, slot_of)), None)
 
 
 def _flushes(queue: list[ResolvedCommand]) -> bool:
@@ -92,12 +92,12 @@ class Transactions:
             self._router.pool.release(upstream)
 
     def _watched_slots(self) -> set[int]:
-        return {key_slot(key) for _, key in self._client.watches}
+        return {self._router.placement[db](key) for db, key in self._client.watches}
 
     async def watch(self, sender: Sender, argv: Argv) -> Reply:
         """Handle WATCH."""
         router, client = self._router, self._client
-        slot, *others = {*map(key_slot, argv[1:]), *self._watched_slots()}
+        slot, *others = {*map(router.placement[client.db], argv[1:]), *self._watched_slots()}
         if others:
             raise CrossSlotError
         if client.watches:
@@ -133,7 +133,7 @@ class Transactions:
     def prepare(self, queue: list[ResolvedCommand]) -> _Prepared:
         """Check a transaction, and take over the watched keys. Raises CommandError."""
         client = self._client
-        slots = _slots_in(queue)
+        slots = {*_slots_in(queue, self._router.placement[client.db])}
         if (len(slots | self._watched_slots()) > 1 or _flushes(queue)) and not client.eventual:
             raise CrossSlotError
         check_portable(queue)

@@ -150,7 +150,7 @@ async def _exec(router: Router, connection: Connection, resolved: ResolvedComman
             check_queued(item.command, eventual=False)
         await router.scripts.share(item.authorized for item in queue)
         if resolved.command.name == "RAFT.ONCE":
-            pending = exec_once_across_slots(connection, resolved, first_slot_in(queue) or 0)
+            pending = exec_once_across_slots(connection, resolved, first_slot_in(queue, connection.slot_of) or 0)
         else:
             pending = exec_across_slots(connection, session=session)
     finally:

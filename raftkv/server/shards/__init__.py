@@ -18,7 +18,19 @@ replica, tasks  what is passed in, and the coroutines on top of it
 
 from raftkv.server.shards.control import ELECTION_S, ShardControl
 from raftkv.server.shards.identity import ShardIdentity
-from raftkv.server.shards.messages import DESCRIBE, Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
+from raftkv.server.shards.messages import (
+    DESCRIBE,
+    Add,
+    Cancel,
+    Change,
+    Method,
+    MoveSlots,
+    Place,
+    Plan,
+    Rebalance,
+    Remove,
+    Unplace,
+)
 from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
 from raftkv.server.shards.rpc import is_unsupported
 from raftkv.server.shards.service import Shards, ShardService
@@ -51,6 +63,7 @@ __all__ = [
     "Memory",
     "Method",
     "MoveSlots",
+    "Place",
     "Plan",
     "Rebalance",
     "Recovery",
@@ -67,6 +80,7 @@ __all__ = [
     "Task",
     "Transaction",
     "TransactionCoordinator",
+    "Unplace",
     "Watch",
     "gather",
     "is_unsupported",

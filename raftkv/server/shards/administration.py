@@ -9,12 +9,14 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.shards.directory import SHARDS_MAX, Directory, Shard, Transfer
 from raftkv.machine.shards.orders import Enlist, SetDirectory
+from raftkv.machine.shards.placing import Adopt
 from raftkv.server.shards.coordinator import GIVING_UP, listed_members, with_shard
 from raftkv.server.shards.gossip import Gossip, name_shard
 from raftkv.server.shards.messages import (
@@ -28,13 +30,16 @@ from raftkv.server.shards.messages import (
     Change,
     MoveSlots,
     PinLeader,
+    Place,
     Plan,
     PlannedTransfer,
     RangeSizes,
     Rebalance,
     Remove,
+    Unplace,
 )
 from raftkv.server.shards.mover import check_clocks
+from raftkv.server.shards.placer import Placer, rule_named
 from raftkv.server.shards.planner import balance
 from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, memory_of, overfilled
 from raftkv.server.shards.replica import Memory, Replica
@@ -43,7 +48,7 @@ from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
 from raftkv.server.shards.tasks import gather
 from raftkv.store.extensions import check_may_shard
 from raftkv.store.slots import SLOTS
-from raftkv.versions import SHARDING
+from raftkv.versions import PLACED_KEYS, SHARDING
 
 MEASURE_S: Final = 20.0
 ATTEMPTS: Final = 3
@@ -81,10 +86,11 @@ class _Layout:
 class Administration:
     """Serves the changes of ``RAFT.SHARDS``, and answers the questions that planning asks of every shard."""
 
-    def __init__(self, replica: Replica, rpc: Rpc, gossip: Gossip) -> None:
+    def __init__(self, replica: Replica, rpc: Rpc, gossip: Gossip, placer: Placer) -> None:
         self._replica = replica
         self._rpc = rpc
         self._gossip = gossip
+        self._placer = placer
         self._planning = False
         rpc.register_steps(CHANGE, self._serve_change)
         rpc.register_steps(INSPECT, lambda _request: self._serve_inspect())
@@ -110,6 +116,8 @@ class Administration:
         if replica.state.number:
             raise BusyError(f"this cluster has just become shard {replica.state.number}; nothing was done, try again")
         is_first = replica.state.number is None
+        if is_first and isinstance(change, Place | Unplace):
+            return await self._place_unsharded(change)
         before = self._first_directory(change, now_ms) if is_first else replica.state.directory
         after, plan = await self._plan(change, before)
         plan = replace(plan, warnings=(*plan.warnings, *await self._preflight(change, plan)))
@@ -142,7 +150,8 @@ class Administration:
         check_may_shard(self._replica.machine.sharding_veto())
         status = self._replica.status()
         own = Shard(0, status.cluster_id, listed_members(status.members))
-        return Directory(shards=(own,), id=f"{status.cluster_id}-{now_ms:x}")
+        rules = self._replica.machine.keyspace.placement.rules
+        return Directory(shards=(own,), id=f"{status.cluster_id}-{now_ms:x}", placement=rules or UNSET)
 
     async def _plan(self, change: Change, directory: Directory) -> tuple[Directory, Plan]:
         unchanged = Plan(directory.revision)
@@ -158,6 +167,8 @@ class Administration:
                 return _balanced(directory, await self._measure(directory), change)
             case MoveSlots():
                 return await self._move(change, directory)
+            case Place() | Unplace():
+                return await self._place(change, directory)
             case Cancel():
                 return _cancelled(directory), unchanged
             case PinLeader():
@@ -184,6 +195,8 @@ class Administration:
             raise CommandError(f"{error.message}; nothing was done") from None
         name = f"cluster '{change.cluster_id}'"
         _check_candidate(name, candidate, directory)
+        if directory.placement:
+            _check_may_place(name, candidate.cluster_version)
         check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
         layout = await self._measure(directory)
         added = Shard(number, change.cluster_id, listed_members(candidate.members), "joining")
@@ -221,6 +234,30 @@ class Administration:
         planned = list(layout.owners)
         planned[change.first : change.last + 1] = [target.number] * (change.last + 1 - change.first)
         return _with_plan(directory, layout, planned, change, None)
+
+    async def _place(self, change: Place | Unplace, directory: Directory) -> tuple[Directory, Plan]:
+        if isinstance(change, Place) and (rule := rule_named(directory.placement or (), change)) is not None:
+            return await self._move(MoveSlots(rule.slot, rule.slot, change.target, force=change.force), directory)
+        _require_idle(directory)
+        for number in (shard.number for shard in directory.live_shards):
+            _check_may_place(f"shard {number}", (await self._gossip.describe(number)).report.status.cluster_version)
+        rules, warnings = await self._placer.plan(change, (await self._measure(directory)).owners)
+        return replace(directory, placing=rules), Plan(directory.revision, warnings=tuple(warnings))
+
+    async def _place_unsharded(self, change: Place | Unplace) -> Plan:
+        """Log the rules at once, since this group owns all keys."""
+        if isinstance(change, Place) and change.target:
+            raise CommandError(
+                "this cluster is not sharded; place the keys on shard 0, and elsewhere after adding a shard"
+            )
+        if isinstance(change, Place) and rule_named(self._replica.machine.keyspace.placement.rules, change):
+            return Plan(0, dry_run=change.dry_run)
+        await self._replica.version_barrier(PLACED_KEYS.start)
+        _check_may_place("this cluster", self._replica.machine.cluster_version)
+        rules, warnings = await self._placer.plan(change, [0] * SLOTS)
+        if not change.dry_run:
+            await self._placer.adopt(Adopt(0, rules))
+        return Plan(0, warnings=tuple(warnings), dry_run=change.dry_run)
 
     # ------------------------------------------------------------ asking the shards
     async def _require_no_move_to(self, target: int, directory: Directory) -> None:
@@ -277,6 +314,8 @@ def _require_idle(directory: Directory) -> None:
         raise CommandError(
             f"the cancelled rebalance ends when every shard has confirmed it; nothing was done. {GIVING_UP}"
         )
+    if directory.placing is not UNSET:
+        raise CommandError("the placement rules are changing; wait for that, or stop it with RAFT.SHARDS CANCEL")
     if directory.is_busy:
         raise CommandError("a rebalance is in progress; wait for it, or stop it with RAFT.SHARDS CANCEL")
 
@@ -287,6 +326,13 @@ def check_version(name: str, version: int) -> None:
         raise CommandError(
             f"sharding needs cluster version {SHARDING.start}, and {name} is at version {version}. Upgrade and start all its "
             "members, and raise their max_cluster_version if it is set"
+        )
+
+
+def _check_may_place(name: str, version: int) -> None:
+    if version not in PLACED_KEYS:
+        raise CommandError(
+            f"placed keys need cluster version {PLACED_KEYS.start} on every shard; upgrade and start all members of {name}"
         )
 
 
@@ -313,7 +359,8 @@ def _balanced(
     directory: Directory, layout: _Layout, change: Change, shard: int | None = None
 ) -> tuple[Directory, Plan]:
     receivers = [item.number for item in directory.shards if item.state in ("joining", "active")]
-    planned = balance(layout.owners, layout.sizes, receivers, () if change.force else layout.large_slots())
+    fixed = {rule.slot for rule in directory.placement or ()}.union(() if change.force else layout.large_slots())
+    planned = balance(layout.owners, layout.sizes, receivers, fixed)
     return _with_plan(directory, layout, planned, change, shard)
 
 
@@ -332,6 +379,8 @@ def _with_plan(
 
 def _cancelled(directory: Directory) -> Directory:
     """Stop the plan, and give up on a shard that has not joined. The coordinator waits for the open moves."""
+    if directory.placing is not UNSET:
+        return replace(directory, placing=directory.placement or ())
     if not directory.is_busy:
         raise CommandError("no rebalance is in progress")
     if directory.running or directory.cancelled:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from msgspec import UNSET
+
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.health import Health
@@ -13,6 +15,7 @@ from raftkv.server.shards.coordinator import Coordinator
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import CHANGE, DESCRIBE, Change, Description, Plan, ShardReport, ShardStatus
 from raftkv.server.shards.mover import Mover, outstanding
+from raftkv.server.shards.placer import Placer
 from raftkv.server.shards.replica import GroupStatus, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
 from raftkv.server.shards.sizes import total_size
@@ -62,7 +65,8 @@ class ShardControl:
         self.empty_keys = EmptyKeys(replica, rpc, self.participant)
         self.mover = Mover(replica, view, rpc, self.participant.queue)
         self.coordinator = Coordinator(replica, view, rpc)
-        self.administration = Administration(replica, rpc, self.gossip)
+        self.placer = Placer(replica, view, rpc, self.gossip, self.participant.queue)
+        self.administration = Administration(replica, rpc, self.gossip, self.placer)
         self.spreader = LeaderSpreader(replica, view, rpc)
         self.health: Callable[[], Health] = Health
         """Returns the health of this node's Raft group."""
@@ -97,7 +101,7 @@ class ShardControl:
         loops: list[_Loop] = [self.gossip.poll, self.gossip.check_updates, self.recovery.run]
         if status.is_leader:
             loops += [self.gossip.log_updates, self.mover.run, self.gossip.report, self.loss_check.run]
-            loops += [self.coordinator.run, self.spreader.run] if number == 0 else []
+            loops += [self.coordinator.run, self.spreader.run, self.placer.run] if number == 0 else []
         for loop in loops:
             if loop not in self._tasks or not self._tasks[loop].running:
                 self._tasks[loop] = Task(self._replica.call_later, loop())
@@ -148,7 +152,7 @@ class ShardControl:
         """What is holding up the plan, as far as this node knows as a leader."""
         state = self._replica.state
         if not (state.rebalancing or state.directory.is_busy):
-            return ()
+            return tuple(self.placer.errors) if state.directory.placing is not UNSET else ()
         return (*self.coordinator.errors, *self.mover.errors)[:ERRORS_MAX]
 
     def _report(self) -> ShardReport:

@@ -9,9 +9,11 @@ from msgspec import Struct
 
 from raftkv.machine.shards.directory import Directory, ShardNumber, Slot
 from raftkv.machine.shards.orders import Discard, Enlist, Stage, Take
+from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import Move
 from raftkv.server.shards.replica import MemberView, Memory
+from raftkv.store.placement import PlacementRule
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -167,6 +169,21 @@ LEAD: Final = Method[str, None]("lead", str, None, leader_only=True)
 """Asks a leader to transfer leadership to the given member."""
 
 
+# ---------------------------------------------------------------- placed keys
+class Obstacles(Struct, frozen=True):
+    """What speaks against a shard's adopting some placement rules."""
+
+    stranded: str
+    """Describes data that the shard holds, but would not own."""
+    has_idempotency_keys: bool
+
+
+ADOPT: Final = Method[Adopt, None]("adopt", Adopt, None, leader_only=True)
+FIND_OBSTACLES: Final = Method[tuple[PlacementRule, ...], Obstacles](
+    "obstacles", tuple[PlacementRule, ...], Obstacles, leader_only=True
+)
+
+
 # ---------------------------------------------------------------- administration
 class _Change(Struct, frozen=True, tag=True, kw_only=True):
     dry_run: bool = False
@@ -197,6 +214,21 @@ class MoveSlots(_Change, frozen=True):
     first: Slot
     last: Slot
     target: ShardNumber
+
+
+class Place(_Change, frozen=True):
+    """Adds a rule that keeps keys together on a shard, or moves the slot of their rule there."""
+
+    prefixes: tuple[bytes, ...]
+    databases: tuple[int, ...]
+    target: ShardNumber
+
+
+class Unplace(_Change, frozen=True):
+    """Removes the rule that has these prefixes and databases."""
+
+    prefixes: tuple[bytes, ...]
+    databases: tuple[int, ...]
 
 
 class Cancel(_Change, frozen=True):
@@ -235,5 +267,5 @@ class Plan(Struct, frozen=True):
     dry_run: bool = False
 
 
-Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Cancel | PinLeader
+Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Place | Unplace | Cancel | PinLeader
 CHANGE: Final = Method[Change, Plan]("change", Change, Plan, leader_only=True, repeatable=False)

@@ -20,7 +20,6 @@ from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.sizes import KEYS_PER_STEP, used_databases
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
-from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import known_type_of
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
@@ -145,7 +144,11 @@ async def _compaction_rules(replica: Replica) -> list[str]:
                 if type(value) is ColdValue:
                     work += _COLD_READ_WORK
                     (value,) = value.store.load([value])
-                if others := [rule.destination for rule in value.rules if key_slot(rule.destination) != slot]:
+                if others := [
+                    rule.destination
+                    for rule in value.rules
+                    if database.slot_of(rule.destination) != database.slot_of(key)
+                ]:
                     pair = f"'{printable_arg(key)}' to '{printable_arg(others[0])}' in database {number}"
                     return [f"compaction rules between two slots will end, such as {pair}; give both keys one hash tag"]
     return []

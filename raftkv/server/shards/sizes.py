@@ -5,7 +5,8 @@ A cold value counts as if it were in memory, and is not read.
 
 from __future__ import annotations
 
-from itertools import islice, product
+from collections.abc import Collection
+from itertools import islice
 from typing import Any, Final
 
 from raftkv.fast import ColdValue, weigh_key
@@ -16,6 +17,7 @@ from raftkv.store.extensions import extension_slot_bytes
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.memory import KEY_BYTES
 from raftkv.store.sizes import is_container
+from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import value_type_of
 
@@ -38,14 +40,18 @@ def used_databases(keyspace: Keyspace) -> list[Database]:
 
 def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) -> tuple[int, int]:
     """Return the number of keys in a slot, and their bytes as extrapolated from ``samples`` keys per database."""
-    keys = size = 0
+    count = size = 0
     for database in databases:
-        if bucket := database.bucket(slot):
-            items = list(islice(bucket.items(), samples))
-            sampled = sum([weigh_key(key, value, False) for key, value in items]) + KEY_BYTES * len(items)
-            sampled += sum([_measure(value, ELEMENT_SAMPLES) for _, value in items if type(value) is not bytes])
-            keys, size = keys + len(bucket), size + sampled * len(bucket) // len(items)
-    return keys, size
+        for _, keys in database.keys_by_slot(range(slot, slot + 1)):
+            count, size = count + len(keys), size + _estimate(database, keys, samples)
+    return count, size
+
+
+def _estimate(database: Database, keys: Collection[bytes], samples: int) -> int:
+    items = [(key, value) for key in islice(keys, samples) if (value := database.stored(key)) is not None]
+    sampled = sum([weigh_key(key, value, False) for key, value in items]) + KEY_BYTES * len(items)
+    sampled += sum([_measure(value, ELEMENT_SAMPLES) for _, value in items if type(value) is not bytes])
+    return sampled * len(keys) // max(len(items), 1)
 
 
 def _measure(value: Any, elements: int) -> int:
@@ -75,9 +81,10 @@ async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], i
     """
     keyspace, largest, work = replica.machine.keyspace, 0, 0
     sizes = {slot: extension_slot_bytes(keyspace, slot) if keyspace.extensions else 0 for slot in slots}
-    for database, slot in product(used_databases(keyspace), slots):
-        for key in [*(bucket := database.bucket(slot))]:
-            if (value := bucket.get(key)) is None:  # it was deleted meanwhile
+    groups = ((database, *group) for database in used_databases(keyspace) for group in database.keys_by_slot(slots))
+    for database, slot, keys in groups:
+        for key in [*keys]:
+            if (value := database.stored(key)) is None:  # it was deleted meanwhile
                 continue
             elements = len(value) if type(value) is not bytes and is_container(value) else 0
             size = len(value) if type(value) is bytes else await _moved_bytes(replica, value)
@@ -94,28 +101,25 @@ def total_size(keyspace: Keyspace) -> tuple[int, int]:
     keys = size = 0
     for database in used_databases(keyspace):
         slots = list(database.used_slots())
-        sampled = [slot_size([database], slot, 16) for slot in slots[:: len(slots) // SLOT_SAMPLES + 1]]
+        sampled = [*filter(None, map(database.bucket, slots[:: len(slots) // SLOT_SAMPLES + 1]))]
         keys += database.size
-        size += sum(item[1] for item in sampled) * database.size // max(1, sum(item[0] for item in sampled))
+        size += sum(_estimate(database, item, 16) for item in sampled) * database.size // max(1, sum(map(len, sampled)))
     return keys, size
 
 
 async def measure(replica: Replica) -> list[RangeSizes]:
     """Return the size of every slot that this shard owns. Other work runs between the steps."""
     await replica.barrier()
-    state, found, work = replica.state, [], 0
-    databases = used_databases(replica.machine.keyspace)
-    for item in [item for item in state.map.ranges() if item.shard == (state.number or 0)]:
-        found.append(sizes := RangeSizes(item.first, [], []))
-        for slot in range(item.first, item.last + 1):
-            keys, size = slot_size(databases, slot)
-            sizes.keys.append(keys)
-            sizes.bytes.append(size)
-            work += 1 + min(keys, KEY_SAMPLES)
-            if work >= KEYS_PER_STEP:
+    state, counts, sizes, work = replica.state, [0] * SLOTS, [0] * SLOTS, 0
+    owned = [slice(item.first, item.last + 1) for item in state.map.ranges() if item.shard == (state.number or 0)]
+    for database in used_databases(replica.machine.keyspace):
+        for slot, keys in database.keys_by_slot(range(SLOTS)):
+            counts[slot] += len(keys)
+            sizes[slot] += _estimate(database, keys, KEY_SAMPLES)
+            if (work := work + 1 + min(len(keys), KEY_SAMPLES)) >= KEYS_PER_STEP:
                 work = 0
                 await replica.sleep(0)
-    return found
+    return [RangeSizes(span.start, counts[span], sizes[span]) for span in owned]
 
 
 def too_large(slot: int, size: int) -> str:

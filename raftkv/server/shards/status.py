@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Container
 from typing import Any, TypeAlias
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from raftkv.consensus.zones import zone_warning
@@ -51,7 +52,7 @@ def _unsharded(replica: Replica, health: Health) -> Json:
     shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), ranges, None, set())
     shard["keys"], shard["bytes"] = total_size(replica.machine.keyspace)
     shard["health"], shard["reasons"] = health.verdict, health.reasons
-    return _status(Directory(), [shard], ranges, [], [])
+    return _status(Directory(placement=replica.machine.keyspace.placement.rules), [shard], ranges, [], [])
 
 
 def _status(
@@ -66,6 +67,15 @@ def _status(
         "phase": _phase(directory, reports),
         "force": directory.force,
         "shards": [shard | {"pinned_leader": pinned.get(shard["number"], "")} for shard in shards],
+        "placed": [
+            {
+                "prefixes": [prefix.decode(errors="backslashreplace") for prefix in rule.prefixes],
+                "databases": [*rule.databases],
+                "slot": rule.slot,
+                "shard": owners[rule.slot],
+            }
+            for rule in directory.placement or ()
+        ],
         "plan": [asdict(item) for item in plan],
         "progress": {
             "slots_total": sum(item.last + 1 - item.first for item in plan),
@@ -110,7 +120,7 @@ def _move(source: int, move: Move) -> Json:
 
 def _phase(directory: Directory, reports: list[ShardReport]) -> str:
     """A plan is over once every shard that answers accepts flushes again, and none is about to change its state."""
-    if directory.is_busy and not directory.cancelled:
+    if directory.placing is not UNSET or (directory.is_busy and not directory.cancelled):
         return "moving" if directory.running else "preparing"
     draining = {shard.number for shard in directory.shards if shard.state == "draining"}
     is_settling = any(

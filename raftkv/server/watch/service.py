@@ -32,7 +32,7 @@ from raftkv.server.client_state import Client, ContainedObserver
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import contain
 from raftkv.server.watch.log_replayer import LogReplayer
-from raftkv.store.slots import key_slot
+from raftkv.store.placement import Placement
 
 PROGRESS_S: Final = 0.5
 """The interval between progress messages, which report the applied index and double as heartbeats."""
@@ -92,6 +92,7 @@ class WatchService(Component):
         self._soon = soon = asyncio.get_running_loop().call_soon
         self._changes = ChangeCollector(machine, self._interests, lambda: soon(self._deliver_pending), self._on_gap)
         machine.shards.handover_listeners.append(self._on_handover)
+        machine.placing.listeners.append(lambda: soon(self._on_placement))
         self._observer = ContainedObserver(self._changes, self._on_failure)
         self._failed = False
         """Whether a change may have been missed."""
@@ -176,7 +177,9 @@ class WatchService(Component):
         with contain("listener", self._fail_all):
             for index, items in self._changes.take().items():
                 entry = Entry.of(items)
-                for watcher, own in _by_watcher(self._interests, self._watchers.values(), index, entry).items():
+                for watcher, own in _by_watcher(
+                    self._interests, self._watchers.values(), index, entry, self._machine
+                ).items():
                     with contain("listener", watcher.client.close):
                         self._deliver(watcher, index, own)
 
@@ -238,6 +241,11 @@ class WatchService(Component):
             watcher.sent_index = index
             watcher.client.write(_message(index, entry))
 
+    def _on_placement(self) -> None:
+        self._deliver_pending()
+        local = [watcher for watcher in self._watchers.values() if not watcher.follows_moves]
+        self._end(local, ShardedError("the placement rules have changed"))
+
     def _on_gap(self) -> None:
         self._deliver_pending()
         self._end(
@@ -293,7 +301,7 @@ class WatchService(Component):
         replay = self._replayer.changes(base, first, last, wanted, is_added_shard=bool(self._machine.shards.number))
         async with aclosing(replay) as found:
             async for index, entry in found:
-                for watcher, own in _by_watcher(interests, watchers, index, entry).items():
+                for watcher, own in _by_watcher(interests, watchers, index, entry, self._machine).items():
                     if (
                         await watcher.client.wait_drained(self._monotonic, STUCK_S)
                         and self._watchers.get(watcher.client.id) is watcher
@@ -330,7 +338,7 @@ def _size(changes: list[Change]) -> int:
 
 
 def _by_watcher(
-    interests: InterestIndex[Watcher], watchers: Iterable[Watcher], index: int, entry: Entry
+    interests: InterestIndex[Watcher], watchers: Iterable[Watcher], index: int, entry: Entry, machine: StateMachine
 ) -> dict[Watcher, Entry]:
     """Return the part of a log entry that each watcher has yet to receive."""
     found: defaultdict[Watcher, Entry] = defaultdict(lambda: Entry([], []))
@@ -339,13 +347,18 @@ def _by_watcher(
             found[watcher].changes.append(change)
     for marker in entry.markers:
         for watcher in watchers:
-            if watcher.follows_moves or watcher.predates_shards or _may_lose_keys(watcher, marker):
+            if (
+                watcher.follows_moves
+                or watcher.predates_shards
+                or _may_lose_keys(watcher, marker, machine.keyspace.placement)
+            ):
                 found[watcher].markers.append(marker)
     return {watcher: own for watcher, own in found.items() if watcher.sent_index < index and not watcher.client.closing}
 
 
-def _may_lose_keys(watcher: Watcher, marker: Marker) -> bool:
-    return any(item.is_prefix or marker.first <= key_slot(item.name) <= marker.last for item in watcher.interests)
+def _may_lose_keys(watcher: Watcher, marker: Marker, placement: Placement) -> bool:
+    slots = range(marker.first, marker.last + 1)
+    return any(item.is_prefix or placement[item.database](item.name) in slots for item in watcher.interests)
 
 
 def _message(index: int, entry: Entry) -> bytes:

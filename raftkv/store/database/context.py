@@ -7,8 +7,10 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 from zlib import crc32
 
+from raftkv.protocol.slots import SlotOf
 from raftkv.store.database.loads import ColdLoads
 from raftkv.store.database.savepoint import Savepoint
+from raftkv.store.placement import Placement
 from raftkv.store.value_types.base import ValueType
 
 
@@ -29,6 +31,7 @@ class KeyspaceContext:
         "locked_slots",
         "now_ms",
         "observed_expiry_ms",
+        "placement",
         "reads_only",
         "removes_fields",
         "removes_keys",
@@ -79,14 +82,19 @@ class KeyspaceContext:
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
         self.slot_states: bytearray | None = None
         """The state of each slot (:mod:`raftkv.store.slots`), or None if the cluster is not sharded."""
+        self.placement = Placement()
         self.frozen_slots = range(0)
         """The slots that are being copied to another shard. Only expiry may change their keys."""
         self.locked_slots: Collection[int] = ()
         """The slots in which prepared transactions hold locks."""
-        self.is_locked: Callable[[bytes], bool] = frozenset[bytes]().__contains__
+        self.is_locked: Callable[[SlotOf, bytes], bool] = lambda _slot_of, _key: False
         """Returns whether one of those locks covers a key, which must then neither expire nor be evicted."""
         self.write_hash = 0
         """A hash of the computed writes of the current log entry, in their order, or 0 if it has made none."""
+
+    def placed_number(self, _database: object, /) -> int:
+        """Return the number of a database that is placed as a whole, or else -1, to which only prefixes apply."""
+        return -1
 
     def hash_write(self, words: Iterable[bytes]) -> None:
         """Add a write that the log does not spell out, such as a script's command, to :attr:`write_hash`.

@@ -135,6 +135,7 @@ class Database(WritableDatabase):
             None if self.key_filter is None else self.key_filter.prefixes,
             self._base,
             None if (savepoint := keyspace.savepoint) is None else (savepoint, savepoint.keys_of(self)),
+            self.placed if keyspace.placement.rules else (),
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:

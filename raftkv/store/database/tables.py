@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import chain, compress, filterfalse, islice, starmap
 from random import Random
 from typing import Any, ClassVar, Final
 
 from raftkv.fast import ExpiryIndex, KeyTable, MemoryAccounting, weigh_key
 from raftkv.indexes.definitions import Collections
+from raftkv.protocol.slots import PlacedPrefixes, SlotOf
 from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.deadlines import Deadlines
 from raftkv.store.expiring_hash import ExpiringHash
@@ -139,6 +141,30 @@ class Tables:
         return compress(range(SLOTS), self._buckets)
 
     @property
+    def placed(self) -> PlacedPrefixes:
+        """The placement rules that apply to this database."""
+        return self._keyspace.placement.prefixes_in(self._keyspace.placed_number(self))
+
+    @property
+    def slot_of(self) -> SlotOf:
+        """The function that returns the slot with which a key is owned, locked and moved."""
+        return self._keyspace.placement[self._keyspace.placed_number(self)]
+
+    def keys_by_slot(self, slots: range) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Yield the keys that move with ``slots``, each group after its slot. A slot may have several groups. Use or copy
+        each before the database changes.
+        """
+        slot_of = self.slot_of
+        for number in filter(self.bucket, self._keyspace.placement.buckets(slots) if self.size else ()):
+            if slot_of is key_slot:
+                groups: dict[int, Any] = {number: self.bucket(number)}
+            else:
+                groups = {}
+                for key in self.bucket(number):
+                    groups.setdefault(slot_of(key), []).append(key)
+            yield from (group for group in groups.items() if group[0] in slots)
+
+    @property
     def pinned_slots(self) -> Collection[int]:
         """The slots in which :meth:`is_pinned` may be true."""
         frozen, locked = self._keyspace.frozen_slots, self._keyspace.locked_slots
@@ -146,7 +172,7 @@ class Tables:
 
     def is_pinned(self, key: bytes) -> bool:
         """Return whether ``key`` must not be evicted, because it is locked or its slot is frozen."""
-        return key_slot(key) in self._keyspace.frozen_slots or self._keyspace.is_locked(key)
+        return self.slot_of(key) in self._keyspace.frozen_slots or self._keyspace.is_locked(self.slot_of, key)
 
     def take_dirty(self) -> list[int]:
         """Return the slots that changed since the last call, and mark them clean."""
@@ -195,7 +221,7 @@ class Tables:
         if not keyspace.locked_slots:
             return index.due(keyspace.now_ms, limit)
         due = index.due(keyspace.now_ms, limit + LOCKED_KEYS_SKIPPED_MAX)
-        return [*islice(filterfalse(keyspace.is_locked, due), limit)]
+        return [*islice(filterfalse(partial(keyspace.is_locked, self.slot_of), due), limit)]
 
     def soonest_keys(self, limit: int) -> list[bytes]:
         """Return up to ``limit`` keys that have a TTL, expired or not, ordered by (deadline, key)."""

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from raftkv.store.slots import key_slot
 from raftkv.store.timeseries.aggregation import aggregate
 from raftkv.store.timeseries.samples import Sample
 from raftkv.store.timeseries.series import Rule, TimeSeries
@@ -38,7 +37,7 @@ class Compactor:
 
     # ------------------------------------------------------------ links
     def _peer(self, key: bytes, other: bytes | None) -> TimeSeries | None:
-        if other is None or other == key or (self._is_sharded and key_slot(other) != key_slot(key)):
+        if other is None or other == key or (self._is_sharded and self._db.slot_of(other) != self._db.slot_of(key)):
             return None
         return self._db.get(other) if self._db.type_at(other) is TIME_SERIES else None
 

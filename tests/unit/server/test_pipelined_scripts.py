@@ -8,6 +8,7 @@ import pytest
 from raftkv.machine.stepper import SCRIPT_ABORTED
 from raftkv.server.proxy import pipelines
 from raftkv.server.shards.transactions.completion import LOST
+from raftkv.store.slots import key_slot
 
 
 @pytest.mark.parametrize(
@@ -17,6 +18,6 @@ from raftkv.server.shards.transactions.completion import LOST
 def test_only_a_refusal_is_followed_by_a_second_run(monkeypatch, reply, runs_again):
     router = Mock(scripts=AsyncMock(), run=AsyncMock(side_effect=lambda *_, **__: [b":1\r\n"]))
     monkeypatch.setattr(pipelines, "transact", AsyncMock(return_value=reply))
-    steps = [pipelines._Step([b"EVAL", b"return 1", b"1", b"a"], eventual=False, reaches_any_key=True)] * 2
+    steps = [pipelines._Step([b"EVAL", b"return 1", b"1", b"a"], key_slot, eventual=False, reaches_any_key=True)] * 2
     replies = asyncio.run(pipelines._run_scripts(router, Mock(), steps, None))
     assert replies == [b":1\r\n" if runs_again else reply] * 2

@@ -28,6 +28,7 @@ class Receiver(Connection, asyncio.Protocol):
     """Runs a proxy's exchanges, each of which arrives whole. ``on_pop`` gets the reply to each blocking pop."""
 
     redirects = False
+    database = 0
     _transport: asyncio.Transport
     _announced: context.Context
 

@@ -128,7 +128,7 @@ class ProxyAppender(ProxyClient):
         return request.replies
 
     async def _transaction(self, commands: list[Argv], router: Router) -> bytes:
-        transactions = Transactions(router, cast("Client", SimpleNamespace(watches={}, eventual=False)))
+        transactions = Transactions(router, cast("Client", SimpleNamespace(watches={}, eventual=False, db=0)))
         return encode(await transactions.prepare([*map(_resolved, commands)]).run(self.sender, [b"EXEC"]), 2)
 
 

@@ -13,7 +13,6 @@ from raftkv.health import assess_shards
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.routing import route
 from raftkv.server.http_api.schemas import Strict, Text, to_bytes
-from raftkv.store.slots import key_slot
 
 NEEDS: Final = ("RAFT.SHARDS STATUS",)
 IDLE_INTERVAL_S: Final = 2.0
@@ -87,6 +86,15 @@ class PlanProgress(Struct):
     slots_moved: int
 
 
+class PlacedKeys(Struct):
+    """Key prefixes and databases whose keys are kept together in one slot."""
+
+    prefixes: list[str]
+    databases: list[int]
+    slot: int
+    shard: int
+
+
 class Shards(Struct):
     """All shards, as the serving node finds them."""
 
@@ -95,6 +103,7 @@ class Shards(Struct):
     phase: Literal["idle", "preparing", "moving", "finishing"]
     force: Annotated[bool, Meta(description="Whether the plan also moves slots above 16 MiB.")]
     shards: list[ShardStatus]
+    placed: list[PlacedKeys]
     plan: list[PlannedTransfer]
     progress: PlanProgress
     moves: list[OpenMove]
@@ -138,5 +147,5 @@ async def watch_shards(caller: Caller) -> AsyncIterator[Shards]:
 @route("POST", "/shards/locate", needs=NEEDS)
 async def locate_key(caller: Caller, body: KeyToLocate) -> KeyLocation:
     """Return the slot and the shard of a key."""
-    slot = key_slot(to_bytes(body.key))
+    slot = caller.slot_of(to_bytes(body.key))
     return KeyLocation(slot, caller.owner(slot))

@@ -21,6 +21,7 @@ from raftkv.server.shards.transactions.replies import Merge
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.splitting import Split, split
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.placement import Placement
 from raftkv.store.slots import key_slot
 
 _ONE_SLOT: Final = frozenset({"TS.CREATERULE", "TS.DELETERULE"})
@@ -74,14 +75,18 @@ class Call:
 class Resolver:
     """Resolves commands under one map of the slots."""
 
-    __slots__ = ("_owner", "_shards")
+    __slots__ = ("_database", "_owner", "_placement", "_shards")
 
-    def __init__(self, owner: Callable[[int], int], shards: Sequence[int]) -> None:
-        self._owner, self._shards = owner, shards
+    def __init__(self, owner: Callable[[int], int], shards: Sequence[int], placement: Placement, database: int) -> None:
+        self._owner, self._shards, self._placement, self._database = owner, shards, placement, database
 
     def shard_of(self, key: bytes) -> int:
         """Return the shard that owns a key."""
-        return self._owner(key_slot(key))
+        return self._owner(self._placement[self._database](key))
+
+    def shard_of_channel(self, channel: bytes) -> int:
+        """Return the shard that owns a shard channel."""
+        return self._owner(key_slot(channel))
 
     def resolve_all(self, transaction: Transaction, keyspace: Keyspace) -> list[Call | bytes]:
         """Return each command's call, or its encoded reply if it needs no shard. Raises CommandError."""
@@ -108,7 +113,7 @@ class Resolver:
     def resolve(self, database: int, argv: Argv) -> Call:
         """Raises CommandError if the command is malformed, or UnsupportedError."""
         if len(argv) == 3 and (name := argv[0].upper()) in _MESSAGES:
-            shards = [self.shard_of(argv[1])] if name == b"SPUBLISH" else []
+            shards = [self.shard_of_channel(argv[1])] if name == b"SPUBLISH" else []
             return Call(database, argv, None, [], shards, Split([(shards[0], argv)]) if shards else None)
         unwrapped = unwrap_script(argv)
         command = lookup(unwrapped)
@@ -117,13 +122,17 @@ class Resolver:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None
             return Call(database, argv, command, keys, shards, pieces)
-        if command.name in _ONE_SLOT and key_slot(keys[0]) != key_slot(keys[1]):
+        try:
+            self._placement.check_together(self._database, database)
+        except CommandError as error:
+            raise UnsupportedError(f"{error.message}; nothing was done") from None
+        owner, slot_of = self._owner, self._placement[database]
+        if command.name in _ONE_SLOT and slot_of(keys[0]) != slot_of(keys[1]):
             raise UnsupportedError(
                 f"the series of a compaction rule must be in one slot, so nothing was done; {HASH_TAG_ADVICE}",
                 code="CROSSSLOT",
             )
-        owner = self._owner
-        shards = [owner(key_slot(key)) for key in keys]
+        shards = [owner(slot_of(key)) for key in keys]
         if reads_other_slots(command, unwrapped):
             return Call(database, argv, command, keys, shards)
         if shards.count(shards[0]) == len(shards):

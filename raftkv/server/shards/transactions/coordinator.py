@@ -70,7 +70,6 @@ from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transactions.streaming import Pieces, Stored, batches_of
 from raftkv.server.shards.view import ClusterView
-from raftkv.store.slots import key_slot
 from raftkv.util.callbacks import ignore
 from raftkv.versions import OPEN_ROUNDS, TRANSACTION_SUMS
 
@@ -375,7 +374,11 @@ class TransactionCoordinator:
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
         if decider not in parts and transaction.session is not None:
-            raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
+            keyspace = self._replica.machine.keyspace
+            slots = [claim_of_part(keyspace, parts[shard]).slots for shard in sorted(parts)]
+            is_placed = not all(map(keyspace.placement.slots.isdisjoint, slots))
+            if not is_placed:  # otherwise a client that knows no rules would come back here
+                raise SlotError(min(slots[-1], default=0))
         if all(self._view.cluster_version(shard) in TRANSACTION_SUMS for shard in (decider, *parts)):
             attempt.id = marked(attempt.id)
         else:
@@ -464,7 +467,7 @@ class TransactionCoordinator:
         await self._open_round(attempt, plan, {}, 0)
 
     async def _fetch(self, attempt: _Attempt, fetch: Fetch) -> Batch:
-        shard = self._owner(attempt.hints, key_slot(fetch.key))
+        shard = self._owner(attempt.hints, self._replica.machine.keyspace.placement[fetch.database](fetch.key))
         try:
             return await self._rpc.request(shard, FETCH, fetch, CALL_S + attempt.extra_s)
         except RaftKVError as error:
@@ -566,8 +569,9 @@ class TransactionCoordinator:
             return _ChangedError("")
         if outcome.state == "moved":
             self._redirect(shard, outcome, attempt.hints)
+            slot_of = self._replica.machine.keyspace.placement[attempt.transaction.database]
             if any(
-                item.shard == shard and key_slot(item.key.key) == outcome.slot for item in attempt.transaction.watches
+                item.shard == shard and slot_of(item.key.key) == outcome.slot for item in attempt.transaction.watches
             ):
                 return _ChangedError("")
         return _RetryError(_RESERVED.format(shard) if outcome.state == "full" else _BUSY)
@@ -668,8 +672,9 @@ class TransactionCoordinator:
     ) -> list[Watch]:
         """Register keys in the logs of their shards. Raises a definite RaftKVError."""
         missing: defaultdict[int, list[bytes]] = defaultdict(list)
+        slot_of = self._replica.machine.keyspace.placement[database]
         for key in dict.fromkeys(keys):
-            missing[key_slot(key)].append(key)
+            missing[slot_of(key)].append(key)
         replica, hints, watches = self._replica, dict[int, int](), list[Watch]()
         problem = _BUSY
         async for _ in replica.attempts(RETRY_S, replica.clock.monotonic() + timeout_s):
@@ -684,7 +689,7 @@ class TransactionCoordinator:
                     continue
                 for registration, outcome in zip(own, result, strict=True):
                     if outcome.state == "committed":
-                        found = missing.pop(key_slot(registration.keys[0]))
+                        found = missing.pop(slot_of(registration.keys[0]))
                         watches += [Watch(shard, WatchedKey(database, key, outcome.index)) for key in found]
                     elif outcome.state == "moved":
                         self._redirect(shard, outcome, hints)

@@ -70,7 +70,7 @@ def _scratch_like(real: Keyspace, now_ms: int, time_us: int) -> ScratchKeyspace:
     """Return an empty keyspace that knows the scripts and functions of ``real``, and cannot change them."""
     scratch = ScratchKeyspace(len(real.databases), now_ms)
     scratch.snapshot_version, scratch.cluster_version = real.snapshot_version, real.cluster_version
-    library = scratch.library
+    library, scratch.placement = scratch.library, real.placement
     library.scripts = cast("dict[bytes, bytes]", ChainMap({}, real.library.scripts))
     library.functions, library.runtimes = real.library.functions, real.library.runtimes
     library.time_us = time_us
@@ -263,7 +263,7 @@ class Evaluation:
             if self._remote is not None and name != b"PUBLISH":  # locking the channel brings its shard in
                 self._remote.run.next_call()
                 self._remote.run.use((self._ctx.db_index, channel))
-            shard = self._builder.highest_shard if name == b"PUBLISH" else self._resolver.shard_of(channel)
+            shard = self._builder.highest_shard if name == b"PUBLISH" else self._resolver.shard_of_channel(channel)
             if not self._builder.has_part(shard):
                 raise UnsupportedError(
                     f"a script cannot SPUBLISH to '{printable_arg(channel)}', because none of its keys is on the "

@@ -15,7 +15,6 @@ from raftkv.server.shards.transactions.calls import Call, UnsupportedError
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
 from raftkv.server.shards.transactions.values import Detail, Need
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import key_slot
 
 
 def check_computable(call: Call) -> None:
@@ -89,14 +88,14 @@ class Gathering:
         if not self.needs or call.command is None or not call.command.write:
             return False
         if call.is_script:  # it may use any key in the slots of its keys, or choose a slot if it has none
-            return not call.keys or not self._slots.isdisjoint(map(key_slot, call.keys))
+            return not call.keys or not self._slots.isdisjoint(map(self._keyspace.placement[call.database], call.keys))
         check_may_precede(call)
         return any(mode != "RO" and key_ref in self.needs for key_ref, mode in used_keys(call, self._keyspace))
 
     def _add(self, call: Call) -> None:
         assert call.command is not None
         for (_, key), mode in used_keys(call, self._keyspace):
-            self._slots.add(key_slot(key))
+            self._slots.add(self._keyspace.placement[call.database](key))
             if call.command.write and mode != "RO":
                 self.written.add(key)
         own = needs_of(call, self._keyspace)

@@ -41,7 +41,6 @@ from raftkv.server.shards.transactions.reads import read_last, read_prepared
 from raftkv.server.shards.transactions.request import Caller
 from raftkv.server.shards.transactions.streaming import Readers
 from raftkv.server.shards.transactions.values import read_values
-from raftkv.store.slots import key_slot
 
 _OUTCOME: Final = msgspec.msgpack.Decoder(Outcome)
 
@@ -184,7 +183,7 @@ class Participant:
         except RaftKVError as error:
             if error.code != SlotError.code:
                 raise
-            slot, state = key_slot(keys[0]), replica.state
+            slot, state = replica.machine.keyspace.placement[registration.database](keys[0]), replica.state
             return Outcome("locked" if state.is_moving(slot) else "moved", slot=slot, shard=state.map.owner(slot))
         return Outcome("committed", index=index)
 

@@ -54,7 +54,7 @@ class TransactionPlan:
         Raises CommandError if the transaction cannot run across shards.
         """
         self._transaction, self._machine, self._all_shards = transaction, machine, shards
-        self._resolver = Resolver(owner, shards)
+        self._resolver = Resolver(owner, shards, machine.keyspace.placement, transaction.database)
         self._calls = self._resolver.resolve_all(transaction, machine.keyspace)
         calls = [call for call in self._calls if isinstance(call, Call)]
         self._shards = sorted({shard for call in calls for shard in call.shards} or {home})

@@ -32,7 +32,7 @@ from raftkv.server.shards.transactions.participant import Participant
 from raftkv.server.shards.transactions.request import Caller
 from raftkv.server.shards.view import ClusterView
 from raftkv.store.keyspace import type_name
-from raftkv.store.slots import FOREIGN, FROZEN, key_slot
+from raftkv.store.slots import FOREIGN, FROZEN
 
 MARK_S: Final = 3.0
 """A leader drops the mark of a key that has not been probed for this long."""
@@ -105,8 +105,9 @@ class Prober:
         if blocking.value_type == "stream" and (command.write or len({*keys}) < len(keys)):
             return {}
         narrowed: dict[int, list[tuple[bytes, tuple[bytes, ...]]]] = {}
+        slot_of = self._replica.machine.keyspace.placement[database]
         for key in dict.fromkeys(keys):
-            narrowed.setdefault(self._view.owner(key_slot(key)), []).append((key, (*blocking.for_key(argv, key),)))
+            narrowed.setdefault(self._view.owner(slot_of(key)), []).append((key, (*blocking.for_key(argv, key),)))
         return {shard: Question(database, (*commands,), caller) for shard, commands in narrowed.items()}
 
     async def _ask_all(self, questions: dict[int, Question]) -> list[Answer]:
@@ -174,7 +175,10 @@ class EmptyKeys:
     @versioned
     def _answer(self, question: Question, now_ms: int, _version: int) -> Answer:
         machine, keys = self._replica.machine, frozenset(key for key, _ in question.commands)
-        context, claim = machine.read_context(now_ms, self._rng), Claim(frozenset(map(key_slot, keys)), keys, False)
+        context, claim = (
+            machine.read_context(now_ms, self._rng),
+            Claim(frozenset(map(machine.keyspace.placement[question.database], keys)), keys, False),
+        )
         keyspace, context.db_index = context.keyspace, question.database
         if keyspace.slot_states is None or not machine.shards.is_valid or machine.refusal is not None:
             return Answer(must_run=True)

@@ -25,7 +25,7 @@ from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import Done
 from raftkv.store.keyspace import type_name
-from raftkv.store.slots import FOREIGN, key_slot
+from raftkv.store.slots import FOREIGN
 
 POLL_S: Final = 1.0
 """How long a poll is held. The empty answer shows the caller that this leader is still alive."""
@@ -158,7 +158,7 @@ class Readiness:
     def _serves(self, context: Context, condition: Condition) -> int:
         """Return how many waiters should run their command now."""
         states = context.keyspace.slot_states
-        if states is None or states[key_slot(condition.key)] == FOREIGN:
+        if states is None or states[context.keyspace.placement[condition.database](condition.key)] == FOREIGN:
             return 1  # the command finds the new owner
         try:
             return self._count_served(context, condition)

@@ -20,7 +20,6 @@ from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import Signal, Task
 from raftkv.server.shards.transactions.readiness import POLL, POLL_S, Condition, Poll
 from raftkv.server.shards.view import ClusterView
-from raftkv.store.slots import key_slot
 
 RETRY_S: Final = 0.1
 OLDEST_MAX: Final = 32
@@ -107,7 +106,7 @@ class Waiters:
         self._is_scheduled = False
         wanted: dict[int, dict[Condition, list[float]]] = {shard: {} for shard, _ in self._sent}
         for condition, queue in self._queues.items():
-            shard = self._view.owner(key_slot(condition.key))
+            shard = self._view.owner(self._replica.machine.keyspace.placement[condition.database](condition.key))
             wanted.setdefault(shard, {})[condition] = [waiter.since_s for waiter in queue[:OLDEST_MAX]]
         for shard, conditions in wanted.items():
             known = self._view.shard(shard)
