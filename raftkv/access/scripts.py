@@ -77,11 +77,6 @@ def mark_proxied(argv: Argv) -> Argv:
     return _with_caller(argv, lambda caller: _VIA_PROXY + caller.removeprefix(_VIA_PROXY))
 
 
-def is_proxied(argv: Argv) -> bool:
-    """Return whether a command has the mark of :func:`mark_proxied`."""
-    return unwrap_script(argv) is not argv and argv[2].startswith(_VIA_PROXY)
-
-
 @versioned
 def ask_for_reads(argv: Argv, _version: int) -> Argv:
     """Like :func:`mark_proxied`, to have the script report its reads (:mod:`raftkv.access.script_reads`)."""

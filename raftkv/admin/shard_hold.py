@@ -33,7 +33,7 @@ def is_sharded(endpoint: Endpoint) -> bool:
         if "unknown command" in reply:  # a release without sharding
             return False
         raise ReplyError(reply)
-    return bool(reply[reply.index(b"shards") + 1])  # a restored cluster may list only one
+    return bool(reply[reply.index(b"sharded" if b"sharded" in reply else b"shards") + 1])  # 0.2.0 has only the list
 
 
 def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:

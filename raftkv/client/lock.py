@@ -33,6 +33,7 @@ from raftkv.client.errors import CrossSlotError, LockError, LockNotOwnedError
 from raftkv.errors import RaftKVError
 from raftkv.protocol.slots import key_slot
 
+# The server knows this script by its digest (raftkv.commands.scripts.locks).
 _ACQUIRE: Final = """
 if redis.call('EXISTS', KEYS[1]) == 1 then
   if KEYS[1]:sub(-6) == ':fence' and redis.pcall('PTTL', KEYS[1]) == -1 then

@@ -126,6 +126,17 @@ class Monitor(Protocol):
         ...
 
 
+class ScriptSampler(Protocol):
+    """Learns which keys some of the scripts on this node use."""
+
+    wants_script: bool
+    calls_max: int
+
+    def record_script(self, database: int, declared: Sequence[bytes], calls: Sequence[Argv]) -> None:
+        """Take the first :attr:`calls_max` calls of a script that began while :attr:`wants_script` was set."""
+        ...
+
+
 class ReadingNode(Protocol):
     """What a read outside the log may use of the node that runs it."""
 
@@ -177,6 +188,7 @@ class Context(msgspec.Struct, eq=False):
     """Whether EVALSHA runs only the built-in equivalents of redis-py's lock scripts, as in cluster version 1
     (:mod:`raftkv.legacy.version1.scripts`).
     """
+    script_sampler: ScriptSampler | None = None
     monitor: Monitor | None = None
     examined: int = 0
     """The number of elements that a command examined without returning them, for its ``script_cost``."""

@@ -195,8 +195,8 @@ class SettingsSchema:
     shard_only: bool = _setting(
         False,
         YesNo(),
-        "Refuse commands for data while this node's group is not a shard. Set it on the nodes of every added shard, so "
-        "that they accept no writes before they are added or after their directories are emptied.",
+        "Refuse commands for data until this node's group has become a shard. Set it on the nodes of every added shard, "
+        "so that they accept no writes before they are added or after their directories are emptied.",
     )
     cluster_id: str = _setting(
         "",

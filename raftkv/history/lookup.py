@@ -45,7 +45,7 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
     kind = kind.upper()
     if kind == b"INDEX":
         index = parse_int(number, "INDEX requires a log index", low=0)
-        if ctx.keyspace.slot_states is not None:
+        if _has_shard_indexes(ctx):
             return _shard_point(ctx, index)
         # Tokens and watches also name Raft's own entries. In the log, the entry being applied has not ended.
         last = max(ctx.index, ctx.applied_index()) if ctx.keyspace.local else ctx.index - 1
@@ -61,10 +61,15 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
 
 def refuse_log_index(ctx: Context, index: int) -> None:
     """Raise CommandError if a shard is given a log index in place of the index of a version."""
-    if ctx.keyspace.slot_states is not None and index < SHARD_INDEX_MIN:
+    if index < SHARD_INDEX_MIN and _has_shard_indexes(ctx):
         raise LimitError(
             f"{index} is a log index, and each shard has its own log; use a time, or an index from HISTORY.LIST"
         )
+
+
+def _has_shard_indexes(ctx: Context) -> bool:
+    history = History.find(ctx.keyspace)
+    return ctx.keyspace.slot_states is not None if history is None else history.has_shard_indexes
 
 
 def _shard_point(ctx: Context, index: int) -> Point:

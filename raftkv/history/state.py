@@ -22,7 +22,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError, LimitError
 from raftkv.history.moves import MovedVersions, check_versions, decode_moved, pack_versions
 from raftkv.history.rule import Rule, RuleHeader
-from raftkv.history.versions import Natural, Recorder, Version, in_batches, shard_index
+from raftkv.history.versions import SHARD_INDEX_MIN, Natural, Recorder, Version, in_batches, shard_index
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import Keyspace
@@ -146,7 +146,7 @@ class History(Extension):
 
     def end_entry(self, index: int, /) -> None:
         limits, now_ms = self.keyspace.job_limits, self.keyspace.now_ms
-        self._entry_index = index if self.keyspace.slot_states is None else shard_index(now_ms, self.newest_index)
+        self._entry_index = shard_index(now_ms, self.newest_index) if self.has_shard_indexes else index
         room = sys.maxsize if limits is None else max(limits.pending_bytes_max, RECORDING_BYTES_MIN)
         # A full node still accepts writes such as EXPIRE. They get gaps, and the scan records their keys later.
         recorder = Recorder(self._entry_index, now_ms, 0 if self._is_paused else RECORDING_WORK, room)
@@ -188,9 +188,18 @@ class History(Extension):
         """The highest index that any rule holds. Later versions get higher ones."""
         return max([rule.newest_index for _, rule in self._all], default=0)
 
+    @property
+    def has_shard_indexes(self) -> bool:
+        """Whether indexes come from :func:`shard_index`. They go on doing so in a cluster that is unsharded again, whose
+        log has no entries for the versions of other shards.
+        """
+        return self.keyspace.slot_states is not None or self.newest_index >= SHARD_INDEX_MIN
+
     def enlist(self, shard: int, /) -> None:
         if shard:  # it has no keys, and gets the rules of shard 0
             self.set_definitions(None)
+            return
+        if self.newest_index >= SHARD_INDEX_MIN:
             return
         times = {index: time_ms for _, rule in self._all for index, time_ms in rule.times().items()}
         indexes, previous = {}, 0

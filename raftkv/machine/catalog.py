@@ -227,7 +227,7 @@ class Host(Protocol):
 
 
 class Catalog:
-    """Implements :class:`raftkv.machine.components.Component`. It is empty in an unsharded cluster."""
+    """Implements :class:`raftkv.machine.components.Component`. It is empty until a cluster is sharded."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -238,14 +238,14 @@ class Catalog:
     def revision(self) -> int:
         """The revision that this shard has. It is 0 until a new shard has received its first copy."""
         host = self._host
-        if host.shards.number != 0:
+        if host.shards.directory_number != 0:
             return self._state.changes
         return 1 + self._state.changes + host.users.table.revision + host.settings.revision
 
     @property
     def generation(self) -> int:
         """The generation of the scripts. On shard 0 it is above that of a new shard, whose own scripts must go."""
-        return self._state.generation + (self._host.shards.number == 0)
+        return self._state.generation + (self._host.shards.directory_number == 0)
 
     def content(self) -> Content:
         """Return the current catalog. Later changes do not affect the result."""
@@ -272,7 +272,7 @@ class Catalog:
         order = _decode_order(context, args)
         if isinstance(order, CacheScript):
             return self._cache_script(context, order)
-        number = self._host.shards.number
+        number = self._host.shards.directory_number
         if number is None or isinstance(order, Run) != (number == 0):
             raise CommandError("only shard 0 changes the catalog, and only other shards copy it")
         writers = [part for part in self._host.transactions.prepared.values() if part.writes]

@@ -23,7 +23,7 @@ import raftkv.commands
 import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
-from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, Watchdog
+from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, ScriptSampler, Watchdog
 from raftkv.commands.request_memory import ELEMENT_BYTES
 from raftkv.errors import (
     HOUSEKEEPING,
@@ -236,6 +236,7 @@ class StateMachine:
         self.publish: Publish | None = None
         """Delivers a script's PUBLISH to this node's subscribers only, since every node runs the script."""
         self.refused: DenialCallback | None = None
+        self.script_sampler: ScriptSampler | None = None
         self.monitor: Monitor | None = None
         self.on_caught_error: Callable[[str], None] | None = None
         """Counts the errors that scripts catch. Only the node that proposed an entry calls it, so each counts once."""
@@ -447,6 +448,7 @@ class StateMachine:
         context = Context(keyspace, 0, self.index, None, gate, version, self._publish, self.refused)
         context.growth, context.make_room = runner.growth, runner.after_command and self._limit_writes
         context.out_of_memory, context.monitor, context.follow_ups = runner.full, self.monitor, runner
+        context.script_sampler = self.script_sampler
         context.watchdog = self.watchdog
         if known is not None:
             context.on_caught_error = self.on_caught_error
@@ -750,6 +752,7 @@ class StateMachine:
             keyspace.loads.reset()
         context = Context(keyspace, 0, self.index, rng, None if self.runner.refusal is None else self.runner)
         context.on_denied, context.monitor, context.on_caught_error = self.refused, self.monitor, self.on_caught_error
+        context.script_sampler = self.script_sampler
         context.applied_index, context.growth = self.applied_index, self.runner.growth
         context.watchdog = self.local_watchdog
         return context

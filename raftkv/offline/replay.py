@@ -152,6 +152,8 @@ def _send_past(
     past, time_ms = Database(machine.keyspace), 0
     for index, payload in entries:
         if index == request.first:
+            if machine.shards.number is not None:
+                raise RaftKVError("the cluster was sharded at that point; choose a later one, or restore a backup")
             past.share(machine.keyspace.databases[number])
             time_ms = machine.stamp_ms
         aborts.replay(machine, index, payload)

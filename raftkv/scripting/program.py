@@ -17,8 +17,8 @@ OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any, Any, Any]
 """What commands need to run in C (native/calls.c): the selected database, its parts, the permit of a restricted user or
 None, the growth meter and the memory budget, or None for each, and the keyspace.
 """
-OpenDatabase = Callable[[], OpenedDatabase | None]
-"""Returns None if all further commands of the script must go through :data:`Call`."""
+OpenDatabase = Callable[[], OpenedDatabase | bool | None]
+"""Returns None if all further commands of the script must go through :data:`Call`, and False if only the next must."""
 FastCosts = dict[bytes, tuple[int, int, int, int, bool]]
 """The commands that may run in C, each with its ``script_cost`` and whether its arguments count against ``maxmemory``.
 The cost is in steps per call, per argument, per item of the reply, and per entry by which a stream's length changes.

@@ -31,7 +31,7 @@ class CatalogAgreement:
 
     def observe(self, member: Node) -> None:
         machine = member.machine
-        number = machine.shards.number
+        number = machine.shards.directory_number
         if number is None or not machine.shards.is_valid:
             return
         revision = machine.catalog.revision
@@ -48,7 +48,7 @@ class CatalogAgreement:
 
     def _compare(self, node_id: str, machine: StateMachine) -> None:
         found = machine.catalog.content()
-        if machine.shards.number == 0:
+        if machine.shards.directory_number == 0:
             self._contents.setdefault(found.revision, found)
             self._scripts.setdefault(found.generation, set()).update(found.scripts)
         expected = self._contents.get(found.revision)
@@ -86,15 +86,19 @@ def _differences(found: Content, expected: Content) -> list[str]:
 
 def stale_catalogs(machines: Mapping[str, StateMachine]) -> Iterator[str]:
     """Describe each node whose catalog is not exactly the newest. That of a retired shard may lag."""
-    shards = {node_id: machine for node_id, machine in machines.items() if machine.shards.number is not None}
-    home = max((item for item in shards.values() if not item.shards.number), key=lambda item: item.index, default=None)
+    shards = {node_id: machine for node_id, machine in machines.items() if machine.shards.directory_number is not None}
+    home = max(
+        (item for item in shards.values() if not item.shards.directory_number),
+        key=lambda item: item.index,
+        default=None,
+    )
     if home is None:
         return
     expected = home.catalog.content()
     in_use = {shard.number for shard in home.shards.directory.shards if shard.state != "retired"}
     for node_id, machine in shards.items():
         found = machine.catalog.content()
-        if machine.shards.number in in_use and (
+        if machine.shards.directory_number in in_use and (
             (found.revision, found.scripts) != (expected.revision, expected.scripts) or _differences(found, expected)
         ):
             yield f"the catalog of {node_id} at revision {found.revision} is not shard 0's at {expected.revision}"

@@ -55,10 +55,12 @@ class Ownership:
         """Check the state of ``member``, if it is the first of its shard to have applied this far."""
         machine = member.machine
         shard = self.shards.get(cluster_id) or self.shards.setdefault(cluster_id, ShardProgress())
-        states = machine.keyspace.slot_states
+        states, number = machine.keyspace.slot_states, machine.shards.directory_number
+        if number != machine.shards.number:  # it is unsharded again
+            states = bytearray([OWNED]) * SLOTS
         if machine.index <= shard.index or states is None:
             return
-        shard.index, shard.number, move = machine.index, machine.shards.number, machine.shards.outgoing
+        shard.index, shard.number, move = machine.index, number, machine.shards.outgoing
         if shard.number == 0:
             self._adopt(machine.shards.directory)
         incoming = machine.shards.incoming

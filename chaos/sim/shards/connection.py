@@ -134,8 +134,8 @@ class Connection:
             b"leader": client_address(replica.leader_id).encode() if replica.leader_id else b"",
             b"client_addresses": [client_address(peer.node_id).encode() for peer in replica.membership.latest.members],
         }
-        if shards.number is not None:
-            status |= {b"shard": shards.number, b"sharded_cluster": shards.directory.id.encode()}
+        if shards.directory_number is not None:
+            status |= {b"shard": shards.directory_number, b"sharded_cluster": shards.directory.id.encode()}
         return status
 
     def _context(self) -> ServerContext:

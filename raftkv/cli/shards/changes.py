@@ -78,6 +78,8 @@ class Changes:
             if not is_removed(shard):
                 raise _cancelled(f"shard {number} still owns {shard['slots']:,} slots")
             self._say(render.removal_advice(shard))
+            if not done["enabled"]:
+                self._say("no other shard remains, so the cluster is unsharded again")
 
     def rebalance(self) -> None:
         status = self.admin.status()
@@ -159,6 +161,8 @@ class Changes:
             raise UnknownOutcomeError(message) from error
         self._plans.append(plan)
         self._say(render.plan_text(plan))
+        if "spanning" in plan:
+            self._say(render.spans_text(plan))
         if self.dry_run:
             self._say("dry run: nothing was changed")
             return None

@@ -11,13 +11,19 @@ from raftkv.health import assess_shards
 BAR_WIDTH: Final = 20
 RANGES_SHOWN: Final = 4
 TRANSFERS_SHOWN: Final = 40
+SPANS_SHOWN: Final = 20
+SPANS_ADVICE: Final = (
+    "They get slower on the proxy port and in the Python client, and the client port refuses them. To avoid that, first "
+    "run raftkv shards place --prefix PREFIX 0, with one --prefix for each prefix of a line."
+)
+NOT_SHARDED: Final = "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
 
 
 def status_text(status: Json) -> str:
     """Format the output of ``raftkv shards status``."""
+    notes = [*rule_lines(status), *(removal_advice(shard) for shard in status["shards"] if is_removed(shard))]
     if not status["enabled"]:
-        text = "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
-        return "\n".join([text, *rule_lines(status)])
+        return "\n".join([NOT_SHARDED, *notes])
     health = assess_shards(status)
     verdict, reasons = health.verdict, health.reasons
     serving = [shard for shard in status["shards"] if not is_removed(shard)]
@@ -31,7 +37,6 @@ def status_text(status: Json) -> str:
         lines.append(f"rebalancing: {progress_text(status | {'errors': []})}")
     columns = ("shard", "state", "leader", "clients", "members up", "keys", "memory", "slots", "ranges")
     table = tables.table(columns, map(_shard_row, status["shards"]), {"members up", "keys", "memory", "slots"})
-    notes = [*rule_lines(status), *(removal_advice(shard) for shard in status["shards"] if is_removed(shard))]
     return "\n".join([*map(printable, lines), "", table, *([""] if notes else []), *notes])
 
 
@@ -100,6 +105,31 @@ def plan_text(plan: Json) -> str:
         lines.append(f" and {len(transfers) - TRANSFERS_SHOWN} more; --json lists all")
     total = f"{_count(plan['slots'], 'slot')} with about {_count(plan['keys'], 'key')} ({size(plan['bytes'])})"
     return "\n".join([*lines, "", f"{total} {'would' if plan['dry_run'] else 'will'} move", *warnings])
+
+
+def spans_text(plan: Json) -> str:
+    """Format the requests that would span shards. Only the plan of a first ``add`` has them."""
+    spans = plan["spanning"]
+    lines = ["no request with keys in several slots was observed"]
+    if spans:
+        rows = (
+            [
+                str(item["database"]),
+                " ".join(map(ascii, item["prefixes"])),
+                ", ".join(item["kinds"]),
+                f"{item['samples']:,}",
+            ]
+            for item in spans[:SPANS_SHOWN]
+        )
+        lines = [
+            "these requests have keys in several slots, and would span shards:",
+            tables.table(("database", "key prefixes", "requests", "samples"), rows, {"database", "samples"}),
+            *([f" and {more} more; --json lists them"] if (more := len(spans) - SPANS_SHOWN) > 0 else []),
+            SPANS_ADVICE,
+        ]
+    if missing := plan["nodes_missing"]:
+        lines.append(printable(f"the traffic of {', '.join(missing)} is unknown: no answer, or analytics are off"))
+    return "\n".join(["", *lines])
 
 
 def progress_text(status: Json) -> str:

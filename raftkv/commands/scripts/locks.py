@@ -1,7 +1,7 @@
-"""Equivalents of the three Lua scripts of redis-py's Lock, which EVALSHA runs even if they were never loaded.
+"""The scripts of clients' locks that the server knows.
 
-They were built in before raftkv had Lua (:mod:`raftkv.legacy.version1.scripts`). redis-py 8.2 changed two of them, so
-those have a second SHA-1.
+EVALSHA runs equivalents of the three scripts of redis-py's Lock even if they were never loaded. They were built in before
+raftkv had Lua (:mod:`raftkv.legacy.version1.scripts`). redis-py 8.2 changed two of them, so those have a second SHA-1.
 """
 
 from __future__ import annotations
@@ -9,6 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Argv
+from raftkv.errors import LimitError
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import key_slot
 
 _CHECK_OWNER: Final = b"if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end "
 _EXTENDED_TTL: Final = b"""
@@ -24,6 +27,8 @@ _FIXED_TTL: Final = b"local wanted = tonumber(ARGV[2]) "
 _RELEASE: Final = b"c3f8721cbb97f72bc19e972846bd7aaf91901658"
 _EXTEND: Final = b"a4e8783852e6b949f9ef3a97212805108459a890"
 _REACQUIRE: Final = b"1cac51482acf5858da00f6d685d68f886cd6b6b2"
+ACQUIRE_WITH_TOKEN: Final = b"23cb15e6e047efd971aecc266904bdcd0e8e01a4"
+"""The script of :mod:`raftkv.client.lock`, whose second key is the fencing counter."""
 
 LOCK_SCRIPTS: Final = {
     _RELEASE: _CHECK_OWNER + b"redis.call('del', KEYS[1]) return 1",
@@ -56,3 +61,13 @@ def is_built_in(name: bytes) -> bool:
     it had Lua (release 7ed8c9e).
     """
     return name.lower() in _VERSION_1_ARGUMENTS
+
+
+def check_fencing_counter(keyspace: Keyspace, keys: Argv) -> None:
+    """Refuse the counter that a lock had before the cluster was sharded, because its tokens are too low.
+
+    The client goes on to the new counter after CROSSSLOT, which the slots alone no longer cause in these two cases.
+    """
+    is_placed = keyspace.slot_states is not None and keyspace.placement.rules
+    if (keyspace.was_sharded or is_placed) and len({*map(key_slot, keys)}) > 1:
+        raise LimitError("the counter of this lock must have the hash slot of its name", code="CROSSSLOT")

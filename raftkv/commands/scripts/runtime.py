@@ -17,6 +17,7 @@ from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
 from raftkv.commands.request_memory import PAIR_BYTES, new_budget
+from raftkv.commands.scripts.locks import ACQUIRE_WITH_TOKEN, check_fencing_counter
 from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
@@ -97,6 +98,9 @@ class ScriptRuntime:
         """None until a command of the running script fails."""
         self._is_hook = steps_max is not None
         self._slot = ScriptSlot()
+        self._sampled: list[Argv] = []
+        self._calls_to_sample = 0
+        """How many more calls of the running script the node's sampler wants."""
         self._time_us = 0
         """The time that TIME returns to the running script, or 0 until the script first calls TIME."""
         self._local_time_us = 0
@@ -136,6 +140,8 @@ class ScriptRuntime:
         keys. ``flags`` are the program's declared flags, such as ``allow-oom``, and ``reads`` makes it read-only.
         """
         database, full = ctx.db_index, ctx.out_of_memory
+        if program.digest == ACQUIRE_WITH_TOKEN:
+            check_fencing_counter(ctx.keyspace, argv[3 : 3 + count])
         if full and flags is not None:
             if not reads and b"allow-oom" not in flags:
                 raise OutOfMemoryError
@@ -149,6 +155,11 @@ class ScriptRuntime:
             ctx.memory = new_budget(ctx)
         watchdog = ctx.watchdog if ctx.keyspace.write_gate is None else ctx.time_together()  # with its hooks
         self.engine.budget, self.engine.watchdog = ctx.memory, ctx.watchdog
+        sampler = ctx.script_sampler
+        if sampler is not None and sampler.wants_script and ctx.keyspace.slot_states is None and not self._is_hook:
+            self._calls_to_sample = sampler.calls_max
+        else:
+            sampler = None
         try:
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
@@ -184,6 +195,9 @@ class ScriptRuntime:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
             ctx.watchdog = watchdog
             ctx.memory, self.engine.budget, self.engine.watchdog = outer, None, None
+            if sampler is not None:
+                calls, self._sampled, self._calls_to_sample = self._sampled, [], 0
+                sampler.record_script(database, argv[3 : 3 + count], calls)
             if self._error_counts:
                 self._report_errors(reply)
 
@@ -207,10 +221,12 @@ class ScriptRuntime:
             for code in counts.elements():
                 self._ctx.on_caught_error(code)
 
-    def _open_database(self) -> OpenedDatabase | None:
+    def _open_database(self) -> OpenedDatabase | bool | None:
         """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
         count them all. The writes that an observer must see fall back one by one, through the key filter.
         """
+        if self._calls_to_sample:
+            return False
         ctx = self._ctx
         keyspace, meter, permit = ctx.keyspace, ctx.meter, None
         db = keyspace.databases[ctx.db_index]
@@ -271,6 +287,9 @@ class ScriptRuntime:
             ctx.caller.check(ctx, called, argv)
         if ctx.monitor is not None and ctx.monitor.clients and argv[0] != SEED:
             ctx.monitor.script_called(ctx.db_index, argv)
+        if self._calls_to_sample:
+            self._calls_to_sample -= 1
+            self._sampled.append(argv)
         if ctx.keyspace.slot_states is not None:
             self._slot.check(ctx.keyspace, argv, ctx.version, ctx.unlocked_reads)
         found = self._direct.get(argv[0])

@@ -1,6 +1,6 @@
 """Apply did not limit the cold values of a single command, so the client's node refused it before the log. The catalog had
 no settings. Blocking commands in several slots always ran as transactions, proxies gave no receipts, and
-scripts kept to their declared keys.
+scripts kept to their declared keys. The last shard stayed a shard, and analytics knew no spans.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.catalog import control
 from raftkv.server.client_state import PendingRequest
+from raftkv.server.commands import shards
 from raftkv.server.connections import across_slots
 from raftkv.server.proxy import blocking
+from raftkv.server.shards import coordinator
 from raftkv.server.shards.transactions import probes
 from raftkv.server.writes import screening
 from raftkv.server.writes.screening import RETURNING_WRITES, without_refused
 from raftkv.store.database.loads import too_much_cold_data
 
 
-@replaces(control._has_settings, across_slots.can_reach_any_key, blocking._takes_receipts)
+@replaces(
+    control._has_settings,
+    across_slots.can_reach_any_key,
+    blocking._takes_receipts,
+    coordinator.can_unshard,
+    shards.can_report_spans,
+)
 def _not_yet(_version: int) -> bool:
     return False
 

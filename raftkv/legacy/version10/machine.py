@@ -1,9 +1,22 @@
-"""Transactions across shards, undelivered elements and aborted scripts."""
+"""Shards, their transactions, undelivered elements and aborted scripts."""
 
 from raftkv.commands import blocking
-from raftkv.legacy import replaces
+from raftkv.commands.registry import Context
+from raftkv.errors import CommandError
+from raftkv.legacy import amends, replaces
 from raftkv.machine import stepper
-from raftkv.machine.shards import transactions
+from raftkv.machine.shards import orders, transactions
+from raftkv.machine.shards.state import ShardState
+from raftkv.protocol.replies import Reply
+from raftkv.rules import Rule
+
+
+@amends(ShardState._apply_order)
+def _apply_order(newer: Rule, state: ShardState, context: Context, order: orders.Order) -> Reply:
+    """A cluster stayed sharded."""
+    if isinstance(order, orders.Unshard):
+        raise CommandError("this order about shards cannot be read")
+    return newer(state, context, order)
 
 
 @replaces(transactions._add_to_sum)

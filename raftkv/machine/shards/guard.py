@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Protocol
 
 from raftkv.access.permissions import SCRIPTS
-from raftkv.access.scripts import is_proxied, unwrap_script
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.slots import (
@@ -28,7 +28,7 @@ from raftkv.errors import CommandError
 from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.shards.locks import Locks, claim_of
 from raftkv.rules import versioned
-from raftkv.store.slots import FOREIGN, LOCKED, OWNED, key_slot
+from raftkv.store.slots import FOREIGN, LOCKED, OWNED
 
 
 class SlotError(CommandError):
@@ -133,19 +133,7 @@ class SlotGuard:
                 raise SlotError(slot)
 
 
-def _may_use_old_counter(argv: Argv) -> bool:
-    """Return whether this looks like a lock of a Python client that takes the cluster for unsharded. It must get
-    CROSSSLOT even if a rule places both keys, or its fencing tokens would be too low (:mod:`raftkv.client.lock`).
-    """
-    script = unwrap_script(argv)
-    if len(script) != 7 or script[0].upper() not in SCRIPTS or script[2] != b"2" or is_proxied(argv):
-        return False
-    return script[4] == script[3] + b":fence" and key_slot(script[3]) != key_slot(script[4])
-
-
 def _checked_slots(context: Context, argv: Argv) -> list[int]:
-    if context.keyspace.placement.rules and _may_use_old_counter(argv):
-        raise CrossSlotError
     argv = unwrap_script(argv)
     command = data_command(argv, context.version)
     if (locked := context.keyspace.locked_slots) and command is not None and writes_all_shards(command):

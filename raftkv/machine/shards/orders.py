@@ -105,7 +105,11 @@ class Done(_Order, frozen=True):
     move: Natural
 
 
-Order: TypeAlias = Enlist | SetDirectory | Learn | Freeze | Stage | Give | Take | Abort | Discard | Done
+class Unshard(_Order, frozen=True):
+    """Makes shard 0 an unsharded cluster again, once all others have retired. The result is 0 if it is not ready."""
+
+
+Order: TypeAlias = Enlist | Unshard | SetDirectory | Learn | Freeze | Stage | Give | Take | Abort | Discard | Done
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 

@@ -58,11 +58,11 @@ class PlacementState:
             order = msgspec.msgpack.decode(args[0] if len(args) == 1 else b"", type=Adopt)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise CommandError("this order about placed keys cannot be read") from None
-        if order.revision < self.revision or bool(order.revision) == (self._host.shards.number is None):
+        if 0 < order.revision < self.revision or bool(order.revision) == (self._host.shards.number is None):
             raise CommandError("the directory of shards has changed", code="TRYAGAIN")
         if order.rules != context.keyspace.placement.rules:
             self._adopt(context.keyspace, Placement(order.rules))
-        self.revision = order.revision
+        self.revision = max(self.revision, order.revision)
         return context.index
 
     def _adopt(self, keyspace: Keyspace, placement: Placement) -> None:

@@ -3,11 +3,14 @@
 A shard's own log is the only authority on what it owns. The source stops owning a slot at ``Give``, and the target
 starts at ``Take``, which is sent only afterwards. So a slot never has two owners, and it has none only until ``Take``
 arrives. A source has one open move at a time, so an order with a newer id proves that the older moves are closed.
+
+``Unshard`` leaves shard 0 without a number, so that every feature takes it for an unsharded cluster. It keeps the
+directory and the epochs, for the retired shards and for the next shard that is added.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
@@ -86,12 +89,24 @@ class Handover(NamedTuple):
 
 
 class _Packed(msgspec.Struct, array_like=True):
-    number: ShardNumber
+    number: ShardNumber | None
     directory: Directory
     ranges: list[SlotRange]
     last_move: Natural
     outgoing: Move | None
     incoming: dict[ShardNumber, Incoming]
+
+
+_UNSHARDED: Final = _Packed(None, Directory(), [], 0, None, {})
+
+
+class Transactions(LockHolders, Protocol):
+    """The unfinished transactions of a shard."""
+
+    @property
+    def prepared(self) -> Sized: ...
+    @property
+    def decisions(self) -> Sized: ...
 
 
 class Host(SlotData, Protocol):
@@ -105,7 +120,7 @@ class Host(SlotData, Protocol):
     expired_keys: int
 
     @property
-    def transactions(self) -> LockHolders: ...
+    def transactions(self) -> Transactions: ...
     def sharding_veto(self) -> str | None: ...
 
 
@@ -130,6 +145,17 @@ class ShardState:
         """
         self.handover_listeners: list[Callable[[Handover], None]] = []
         """Called at ``Give``, before the keys are dropped, and at ``Take``, after they are installed."""
+
+    @property
+    def directory_number(self) -> int | None:
+        """Like :attr:`number`, but 0 for a cluster that is unsharded again."""
+        return 0 if self.number is None and self.directory.shards else self.number
+
+    @property
+    def is_last(self) -> bool:
+        """Whether this is shard 0, and all other shards have retired."""
+        is_idle = not self.rebalancing and self.directory.placing is msgspec.UNSET
+        return self.number == 0 and len(self.directory.live_shards) == 1 and is_idle
 
     @property
     def is_retired(self) -> bool:
@@ -168,7 +194,7 @@ class ShardState:
     # ------------------------------------------------------------ orders
     def apply(self, context: Context, args: Argv) -> Reply:
         order = orders.decode_order(args[0] if len(args) == 1 else b"")
-        if self.number is None and not isinstance(order, orders.Enlist):
+        if self.directory_number is None and not isinstance(order, orders.Enlist):
             raise CommandError("this cluster is not a shard")
         return self._apply_order(context, order)
 
@@ -178,10 +204,12 @@ class ShardState:
         match order:
             case orders.Enlist():
                 self._enlist(context.keyspace, order)
+            case orders.Unshard():
+                result = result if self._unshard(context.keyspace) else 0
             case orders.SetDirectory():
-                result = result if self._set_directory(order.directory) else 0
+                result = result if self._set_directory(context.keyspace, order.directory) else 0
             case orders.Learn():
-                self.map.merge(order.ranges, keep=self.number)
+                self.map.merge(order.ranges, keep=self.directory_number)
             case orders.Freeze():
                 result = self._freeze(context, order)
             case orders.Stage():
@@ -200,38 +228,57 @@ class ShardState:
         return result
 
     def _enlist(self, keyspace: Keyspace, order: orders.Enlist) -> None:
-        if self.number is not None:
-            if (self.number, self.directory.id) != (order.number, order.directory.id):
-                raise CommandError(f"this group is already shard {self.number} of a sharded cluster")
-            return
+        if (number := self.directory_number) is None:
+            self._become_shard(keyspace, order.number, order.directory)
+        elif (number, self.directory.id) != (order.number, order.directory.id):
+            raise CommandError(f"this group is already shard {number} of a sharded cluster")
+
+    def _become_shard(self, keyspace: Keyspace, number: int, directory: Directory) -> None:
         check_may_shard(self._host.sharding_veto())
-        if order.number and (self._host.eventual or any(database.size for database in keyspace.databases)):
+        if number and (self._host.eventual or any(database.size for database in keyspace.databases)):
             raise CommandError(
                 "a new shard must have no keys and no eventual databases; start it with empty directories"
             )
-        eventual = order.directory.eventual if order.number else self._host.eventual
-        self.number, self.directory = order.number, replace(order.directory, eventual=eventual)
-        keyspace.placement = Placement(order.directory.placement or ())
+        eventual = directory.eventual if number else self._host.eventual
+        self.number, self.directory = number, replace(directory, eventual=eventual)
+        keyspace.placement, keyspace.was_sharded = Placement(directory.placement or ()), False
         self._install_guard(keyspace)
         for extension in extensions_of(keyspace):
-            extension.enlist(order.number)
-        if order.number:  # no element would ever arrive for the clients that blocked here
+            extension.enlist(number)
+        if number:  # no element would ever arrive for the clients that blocked here
             self._host.blocked.redirect(range(SLOTS))
 
-    def _set_directory(self, directory: Directory) -> bool:
-        if directory.id != self.directory.id:
+    def _unshard(self, keyspace: Keyspace) -> bool:
+        """Only a coordinator finds the reply that a decision holds, so a retry would run again if one remained."""
+        transactions = self._host.transactions
+        if (
+            not self.is_last
+            or not self._all_are(OWNED, 0, SLOTS - 1)
+            or transactions.prepared
+            or transactions.decisions
+        ):
+            return False
+        self.number = keyspace.slot_states = self._host.runner.guard = None
+        keyspace.was_sharded = True
+        return True
+
+    def _set_directory(self, keyspace: Keyspace, directory: Directory) -> bool:
+        if directory.id != self.directory.id and self.number is not None:
             raise CommandError("the directory belongs to another sharded cluster")
         ahead = directory.revision - self.directory.revision
-        if ahead < 1 or (ahead > 1 and self.number == 0):
+        if ahead < 1 or (ahead > 1 and not self.number):
             return False
-        self.directory = replace(directory, eventual=self.directory.eventual)
+        if self.number is None and len(directory.live_shards) > 1:
+            self._become_shard(keyspace, 0, directory)
+        else:
+            self.directory = replace(directory, eventual=self.directory.eventual)
         return True
 
     # ------------------------------------------------------------ the source of a move
     def _freeze(self, context: Context, order: orders.Freeze) -> int:
         if self.outgoing is not None:
             raise CommandError(f"move {self.outgoing.id} is still open")
-        if order.target == self.number or self.directory.shard(order.target) is None:
+        if self.number in {None, order.target} or self.directory.shard(order.target) is None:
             raise CommandError(f"shard {order.target} cannot receive slots from shard {self.number}")
         self._check_unlocked(order.first, order.last)
         if not self._all_are(OWNED, order.first, order.last):
@@ -384,27 +431,29 @@ class ShardState:
     # ------------------------------------------------------------ snapshots
     @property
     def checksum(self) -> int:
-        return 0 if self.number is None else xxh3_64_intdigest(self.packed())
+        return 0 if self.directory_number is None else xxh3_64_intdigest(self.packed())
 
     def packed(self) -> bytes:
-        if self.number is None:
+        if self.directory_number is None:
             return b""
         return encode_msgpack(
             _Packed(self.number, self.directory, self.map.ranges(), self.last_move, self.outgoing, self.incoming)
         )
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
-        if not packed and self.number is None:
+        if not packed and self.directory_number is None:
             return
         try:
-            state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _Packed(0, Directory(), [], 0, None, {})
+            state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _UNSHARDED
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvariantError(f"the shard state of the snapshot is damaged: {error}") from error
-        self.number = state.number if packed else None
+        self.number = state.number
         self.directory, self.map, self.last_move = state.directory, SlotMap(state.ranges), state.last_move
-        self.outgoing, self.incoming = state.outgoing, state.incoming
-        if packed:
+        self.outgoing, self.incoming = state.outgoing, dict(state.incoming)
+        keyspace.was_sharded = self.number != self.directory_number
+        if self.number is not None:
             self._install_guard(keyspace)
         else:
+            self._states = bytearray([OWNED]) * SLOTS
             keyspace.slot_states = self._host.runner.guard = None
         self._changed()

@@ -183,7 +183,7 @@ class TransactionState:
     # ------------------------------------------------------------ orders
     @versioned
     def _can_take_part(self, _context: Context) -> bool:
-        return self._host.shards.number is not None
+        return self._host.shards.directory_number is not None
 
     def apply(self, context: Context, args: Argv) -> Reply:
         despite_oom = args[2:] == [orders.DESPITE_OOM]
@@ -381,6 +381,13 @@ class TransactionState:
     ) -> Outcome | None:
         """Return or raise whatever keeps a part from running at ``time_ms``."""
         host, keyspace, part = self._host, context.keyspace, order.part
+        if keyspace.slot_states is None:  # the order was sent before Unshard
+            if isinstance(order, orders.Prepare):
+                return Outcome("locked")
+            if order.session or order.once:  # a retry would no longer look for the decision
+                raise CommandError(
+                    "the cluster has just become unsharded; nothing was done, try again", code="TRYAGAIN"
+                )
         admission.check_databases(keyspace, part, has_keys=bool(claim.slots))
         own = claim_of_part(keyspace, part, context.version) if claim.is_everything else claim
         if not (is_keyless := own is EVERYTHING):
@@ -414,8 +421,7 @@ class TransactionState:
 
     def _unserved(self, context: Context, slots: frozenset[int]) -> Outcome | None:
         states, shards = context.keyspace.slot_states, self._host.shards
-        assert states is not None
-        slot = min((slot for slot in slots if states[slot] in (FROZEN, FOREIGN)), default=None)
+        slot = min((slot for slot in slots if states and states[slot] in (FROZEN, FOREIGN)), default=None)
         if slot is None:
             return None
         return Outcome("locked" if shards.is_moving(slot) else "moved", slot=slot, shard=shards.map.owner(slot))

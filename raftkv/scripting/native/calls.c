@@ -63,7 +63,8 @@ static int store_write_hash(const Calls *calls, PyObject *keyspace)
     return stored;
 }
 
-/* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python. */
+/* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python, or with
+ * False only this command. */
 static Outcome attach(Calls *calls)
 {
     PyObject *opened = PyObject_CallNoArgs(calls->open);
@@ -73,8 +74,9 @@ static Outcome attach(Calls *calls)
         calls->opened = opened;
         return DONE;
     }
+    if (opened != Py_False)
+        calls->open = NULL;
     Py_XDECREF(opened);
-    calls->open = NULL;
     return PyErr_Occurred() ? FAILED : FALLBACK;
 }
 

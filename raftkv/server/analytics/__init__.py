@@ -4,6 +4,7 @@ from raftkv.server.analytics.collector import ANALYTICS_MARK, AnalyticsCollector
 from raftkv.server.analytics.estimates import Estimate
 from raftkv.server.analytics.histories import Usage, suggest_ttl
 from raftkv.server.analytics.sampler import Sampler
+from raftkv.server.analytics.slot_spans import merged
 from raftkv.server.analytics.windows import RANKED_MAX, Ranking
 
 __all__ = [
@@ -16,5 +17,6 @@ __all__ = [
     "Report",
     "Sampler",
     "Usage",
+    "merged",
     "suggest_ttl",
 ]

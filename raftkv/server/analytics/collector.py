@@ -14,6 +14,7 @@ from raftkv.serialization import encode_msgpack
 from raftkv.server.analytics.anomalies import LEARNING_S, Anomaly, anomalies
 from raftkv.server.analytics.histories import Usage
 from raftkv.server.analytics.sampler import Sampler, short_name
+from raftkv.server.analytics.slot_spans import Span
 from raftkv.server.analytics.windows import Ranking
 from raftkv.server.runtime import Component, GroupEvents
 
@@ -25,7 +26,7 @@ REPLY_TIMEOUT_S: Final = 1.0
 class AnalyticsQuery(msgspec.Struct, array_like=True):
     """An analytics query sent to each member."""
 
-    about: Literal["usage", "ranking", "anomalies"]
+    about: Literal["usage", "ranking", "anomalies", "spans"]
     database: int
     key: bytes = b""
 
@@ -40,6 +41,7 @@ class Report(msgspec.Struct, array_like=True):
     ranking: Ranking | None = None
     anomalies: list[Anomaly] | None = None
     """Also None while the node has too little history for a baseline."""
+    spans: list[Span] = []
 
 
 class _Message(msgspec.Struct, array_like=True):
@@ -105,6 +107,8 @@ class AnalyticsCollector(Component):
             report.weight = sampler.histories.weight
         elif question.about == "ranking":
             report.ranking = sampler.windows.ranking(question.database)
+        elif question.about == "spans":
+            report.spans = sampler.spans.recent()
         elif report.window_s >= LEARNING_S:
             report.anomalies = anomalies(sampler.windows, question.database, sampler.now)
         return report

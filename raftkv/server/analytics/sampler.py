@@ -22,6 +22,7 @@ from raftkv.access.scripts import AS
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
 from raftkv.server.analytics.histories import Histories
+from raftkv.server.analytics.slot_spans import SlotSpans
 from raftkv.server.analytics.windows import Windows
 
 CREDIT_PER_S: Final = 100
@@ -52,12 +53,14 @@ class Sampler:
         """The number of commands to skip before the next sample. If a batch has no more commands than this, the caller
         may subtract its size here instead of offering the batch.
         """
+        self.spans = SlotSpans(now)
         self.reset()
 
     def reset(self) -> None:
         """Discard all collected data."""
         self.windows = Windows(self.now)
         self.histories = Histories()
+        self.spans.reset(is_enabled=self.enabled)
         self._credit = float(CREDIT_MAX)
         self._draw()
 
@@ -72,6 +75,7 @@ class Sampler:
         self._credit = min(CREDIT_MAX, self._credit + (now - self.now) * CREDIT_PER_S)
         self.now = now
         self.windows.step(now)
+        self.spans.step(now)
         self._draw()
 
     def _draw(self) -> None:
@@ -124,6 +128,7 @@ class Sampler:
             return
         weight = self._weight
         if len(keys) > 1:
+            self.spans.record(database, keys, "script" if command.group == "scripting" else "command")
             stride = -(-len(keys) // KEYS_MAX)
             keys = list(dict.fromkeys(keys))[self._rng.randrange(stride) :: stride]
             weight *= stride

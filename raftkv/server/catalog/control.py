@@ -177,7 +177,7 @@ class CatalogControl:
     def step(self) -> None:
         """On the leader of shard 0, update the shards that are behind. A retired shard still accepts logins."""
         state = self._replica.state
-        if state.number == 0 and self._replica.status().is_leader:
+        if state.directory_number == 0 and self._replica.status().is_leader:
             for shard in state.directory.shards:
                 if shard.number and shard.state != "joining":
                     self._publisher.start(

@@ -47,6 +47,7 @@ class Publisher:
         self._catalog = replica.machine.catalog
         self._send = send
         self._content: Content | None = None
+        self._shard_count = 0
         self._progress: defaultdict[int, _Progress] = defaultdict(_Progress)
         self._copy_ended = Signal(replica.call_later)
 
@@ -102,6 +103,7 @@ class Publisher:
     def _current(self) -> Content:
         if not self._replica.state.is_valid:  # the other shards would lose their functions, hooks and indexes
             raise BusyError("shard 0 is rebuilding its state")
-        if self._content is None or self._content.revision != self._catalog.revision:
-            self._content = self._catalog.content()
+        count = len(self._replica.state.directory.shards)  # while the cluster is unsharded, changes get no revision
+        if self._content is None or (self._content.revision, self._shard_count) != (self._catalog.revision, count):
+            self._content, self._shard_count = self._catalog.content(), count
         return self._content

@@ -186,6 +186,8 @@ class Accounting:
         """Sample the keys of an executed transaction that began in ``database``."""
         if client.name == CONSOLE_CLIENT_NAME:
             return
+        if self.sampler.skip < len(commands) > 1:
+            self.sampler.spans.record_transaction(database, commands)
         start = 0
         for at, argv in enumerate(commands):
             if argv[0].upper() == b"SELECT" and argv[1] in _DATABASES:

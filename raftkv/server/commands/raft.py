@@ -54,15 +54,14 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     """Return all status fields except the digest, which is expensive."""
     node = context.node
     status, shards = node.replicator.status(), node.machine.shards
-    role, leader = status.role, status.leader_id
+    role, leader, number = status.role, status.leader_id, shards.directory_number
     if node.eventual is not None and context.client.db in node.eventual:
         role, leader = "leader", status.node_id  # every node accepts writes for this database, so clients need not move
     return {
         b"node": status.node_id.encode(),
         b"cluster": status.cluster_id.encode(),
-        **(
-            {} if shards.number is None else {b"shard": shards.number, b"sharded_cluster": shards.directory.id.encode()}
-        ),
+        # Also if unsharded again: clients refuse a node that has lost these, and their locks keep the same counters.
+        **({} if number is None else {b"shard": number, b"sharded_cluster": shards.directory.id.encode()}),
         b"role": role.encode(),
         b"leader": node.client_address(leader).encode() if leader else b"",
         b"leader_id": leader.encode(),

@@ -8,14 +8,19 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from msgspec import to_builtins
+
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import Argv, command
+from raftkv.commands.registry import Argv, command, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.shards.directory import SHARDS_MAX
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_json
+from raftkv.server.analytics import AnalyticsQuery, merged
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help, printable
+from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
 from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Place, Rebalance, Remove, Unplace
 from raftkv.store.keyspace import DATABASES_MAX
@@ -24,6 +29,7 @@ from raftkv.util.setting_types import Members, is_wildcard, split_address
 
 _SINCE: Final = "raftkv 0.1.0"
 _NAME_BYTES_MAX: Final = 256
+_SPANS_MAX: Final = 100
 _change_command = partial(
     command,
     flags="admin noscript",
@@ -71,6 +77,34 @@ async def _administer(context: ServerContext, change: Change) -> Reply:
     return encode_json(await completed(partial(context.node.shards.control.administer, change)))
 
 
+@versioned
+def can_report_spans(_version: int) -> bool:
+    """Return whether the other members know the query for spans."""
+    return True
+
+
+async def _observed_spans(context: ServerContext) -> dict[str, object]:
+    """Return the fields of a first plan that say which requests would span shards. They need the rights of HOTKEYS."""
+    node, rights, hotkeys = context.node, context.client.rights, [b"HOTKEYS"]
+    if node.shards.enabled or (rights is not None and rights.refusal(lookup(hotkeys), hotkeys)):
+        return {}
+    is_local = not can_report_spans(node.machine.cluster_version)
+    reports = await node.analytics.collect(AnalyticsQuery("spans", 0), local=is_local)
+    spans = merged(span for report in reports.values() if report is not None for span in report.spans)
+    rows = [
+        {
+            "database": span.database,
+            "prefixes": [prefix.decode(errors="backslashreplace") for prefix in span.prefixes],
+            "kinds": sorted(span.kinds),
+            "samples": span.samples,
+        }
+        for span in spans
+        if span.database not in node.machine.eventual  # those stay on shard 0
+    ]
+    missing = sorted(member.node_id for member in members(node) if reports.get(member.node_id) is None)
+    return {"spanning": rows[:_SPANS_MAX], "nodes_missing": missing}
+
+
 @command(
     "RAFT.SHARDS STATUS",
     arity=2,
@@ -104,7 +138,11 @@ async def shards_add(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError(str(error)) from None
     if is_wildcard(split_address(address)[0]):
         raise CommandError(f"no node can connect to {address}; use an address at which the nodes can reach {node_id}")
-    return await _administer(context, Add(cluster_id, node_id, address, **options))
+    spans = await _observed_spans(context)
+    plan = await completed(
+        partial(context.node.shards.control.administer, Add(cluster_id, node_id, address, **options))
+    )
+    return encode_json(to_builtins(plan) | spans)
 
 
 @_change_command(

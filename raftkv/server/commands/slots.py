@@ -34,7 +34,8 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
     view, placed = node.shards.control.view, node.machine.keyspace.placement.prefixes_in(context.client.db)
     return {
         b"shard": number,
-        b"eventual": int(context.client.db in state.directory.eventual),
+        b"eventual": int(context.client.db in (state.directory.eventual if number else node.machine.eventual)),
+        b"sharded": int(state.number is not None),
         b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
         b"incarnations": [
             [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation

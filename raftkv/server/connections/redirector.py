@@ -205,7 +205,7 @@ class Redirector(Component):
     def _verdict(self, wait: _Wait, slot: int, now: float) -> RaftKVError | None:
         if self._is_settled(wait, slot) and not self._seems_owned(slot):
             return self._moved(wait.connection, slot, wait.commands)
-        if self._shards.number is None and wait.is_current:
+        if self._shards.directory_number is None and wait.is_current:
             return SlotError(slot)  # a script's reply, which a session stored before version 7
         if now >= wait.deadline:
             return BusyError(

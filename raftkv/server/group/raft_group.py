@@ -239,6 +239,7 @@ class RaftGroup(Component):
         machine.watchdog, machine.local_watchdog = scripts.watch_logged, scripts.watch_local
         machine.runner.defer = partial(process.clients.spool.defer, SentReplies(machine, self.forwarder.submit).add)
         machine.monitor = process.account.monitors
+        machine.script_sampler = process.account.sampler.spans
         machine.on_caught_error = process.account.count_caught_error
         self._apply_seconds = metrics.apply_seconds
         raft.replica.on_applied = self._on_applied

@@ -1,7 +1,8 @@
 """The dispatcher of the connections that see all shards as one keyspace.
 
 Authentication, ACL checks, limits and the order of replies are those of any connection. Only the paths differ: commands
-with keys go to their shards. While the cluster is unsharded, nothing is relayed.
+with keys go to their shards. While the cluster is unsharded, nothing is relayed. Once it is unsharded again, a connection
+stops relaying between two commands.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
-from raftkv.server.client_state import SOCKET_BYTES, ResolvedCommand
+from raftkv.server.client_state import SHARD, SOCKET_BYTES, ResolvedCommand
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
@@ -28,6 +29,7 @@ from raftkv.server.connections import (
     Connection,
     Dispatcher,
     MovedError,
+    Resolution,
     Special,
     blocking_timeout_ms,
     close_if_disconnected,
@@ -85,7 +87,7 @@ class ProxyDispatcher(Dispatcher):
         clients.by_id[self.client.id] = self
         self._clients, self._router = clients, clients.router
         self._paths: ShardPaths | None = None
-        """None until the cluster is sharded."""
+        """None while nothing is relayed."""
         self._subscriptions: RemoteSubscriptions | None = None
         self._blocked: tuple[BlockedCommand, asyncio.Task[bytes]] | None = None
         self._unblocked_with: RaftKVError | None = None
@@ -116,7 +118,7 @@ class ProxyDispatcher(Dispatcher):
     def shards_changed(self) -> None:
         """Follow a change of the slot map, the list of shards or the eventual databases."""
         self.connection.refresh_dispatch()
-        if any(self.client.subscriptions or ()):
+        if self._paths is not None and any(self.client.subscriptions or ()):
             self._remote_subscriptions.repair()
 
     def close_if_unrouted(self) -> None:
@@ -136,7 +138,9 @@ class ProxyDispatcher(Dispatcher):
             connection.reader = self._paths.local[0]  # the base class keeps a reader of the same consistency
         super().select_paths()
         if not self.node.shards.enabled:
-            return
+            if self._paths is None:
+                return
+            connection.fast_path = False  # so that run() sees the next command
         if not self._router.owners:
             self._router.reload()
         paths = self._paths or self._begin_relaying()
@@ -157,11 +161,34 @@ class ProxyDispatcher(Dispatcher):
         for item in client.transaction or ():  # these were queued under the rules of an unsharded cluster
             if self._refusal(item) is not None or is_cluster_wide(self.node, client, item.command):
                 client.transaction_failed = True
-        if client.is_monitor or client.is_watcher or client.replica is not None:
+        if client.is_monitor or self._watches_one_shard or client.replica is not None:
             self.connection.close()  # it would miss the other shards without noticing
         elif client.subscriptions is not None:
             self._remote_subscriptions.adopt_shard_channels()
         return self._paths
+
+    @property
+    def _watches_one_shard(self) -> bool:
+        return self.client.is_watcher
+
+    def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        client = self.client
+        # The node cannot take over watched keys and shard channels.
+        if self._paths is not None and not (self.node.shards.enabled or client.watches or client.subscribed(SHARD)):
+            if self.replies:
+                self.connection.hold(commands, raw, first)
+                return
+            self._stop_relaying()
+            self.connection.select_paths()
+        super().run(commands, raw, first)
+
+    def _stop_relaying(self) -> None:
+        assert self._paths is not None
+        self.connection.reader, self._paths = self._paths.local[0], None
+        self._transactions.release()
+        if self._subscriptions is not None:
+            self._subscriptions.close()
+            self._subscriptions = None
 
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
         pinned, self._pinned = self._pinned, None
@@ -263,8 +290,14 @@ class ProxyDispatcher(Dispatcher):
 
     # ------------------------------------------------------------ server commands
     def _execute(self, resolved: ResolvedCommand, special: Special | None) -> int:
-        own = None if self._paths is None else self._handler_of(resolved)
+        own = self._handler_of(resolved) if self._may_handle(resolved) else None
         return super()._execute(resolved, special if own is None else lambda _connection, _resolved: own(resolved))
+
+    def _may_handle(self, resolved: ResolvedCommand) -> bool:
+        """After Unshard, the client that CLIENT UNBLOCK names may still be relayed."""
+        return self._paths is not None or (
+            resolved.command.full_name == "CLIENT UNBLOCK" and self.node.shards.has_directory
+        )
 
     def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
         """Return the handler of a server command that this node cannot run by itself."""
@@ -358,7 +391,7 @@ class ProxyDispatcher(Dispatcher):
     def _unblock_other(self, resolved: ResolvedCommand) -> Reply:
         argv = resolved.argv
         other, how = self._clients.by_id.get(parse_int(argv[2])), [*map(bytes.upper, argv[3:])]
-        if other is None or how not in ([], [b"TIMEOUT"], [b"ERROR"]):
+        if other is None or other._paths is None or how not in ([], [b"TIMEOUT"], [b"ERROR"]):
             return self.connection.context.run(resolved.command, argv)
         return other.unblock(error=how == [b"ERROR"])
 

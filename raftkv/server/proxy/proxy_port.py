@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import ResolvedCommand
+from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
 from raftkv.server.commands.watch import check_may_watch, parse_watch
 from raftkv.server.connections import Connection, Special, Tracker, authorize
 from raftkv.server.proxy.connection import Clients, ProxyDispatcher
+from raftkv.server.proxy.context import sender_of
 from raftkv.server.proxy.info import has_keyspace, with_all_keys
 from raftkv.server.proxy.tracking import ProxyTracking
 from raftkv.server.proxy.watches import MergedWatch
@@ -31,8 +33,8 @@ class ProxyPortDispatcher(ProxyDispatcher):
         """
 
     def select_paths(self) -> None:
-        client = self.client
-        if (client.tracking is not None or self.connection.is_tracked_by_proxy) and self.node.shards.enabled:
+        client, is_relaying = self.client, self.node.shards.enabled or self._paths is not None
+        if (client.tracking is not None or self.connection.is_tracked_by_proxy) and is_relaying:
             self._tracking.adopt(client, has_cache=self._paths is None)
             self.connection.is_tracked_by_proxy = client.tracking is not None
         is_handed_over = client.is_watcher and self.node.shards.enabled and not self._follows_shards
@@ -42,6 +44,24 @@ class ProxyPortDispatcher(ProxyDispatcher):
             self._deliver_watch(
                 MergedWatch(self._router, client, self._sender, watcher.interests, {0: watcher.sent_index})
             )
+
+    @property
+    def _watches_one_shard(self) -> bool:
+        return self.client.is_watcher and self._merged_watch is None
+
+    def _stop_relaying(self) -> None:
+        super()._stop_relaying()
+        self._tracking.hand_back(self.client)
+        self.connection.is_tracked_by_proxy = False
+
+    def _may_handle(self, resolved: ResolvedCommand) -> bool:
+        """In a cluster that is unsharded again, a watch may begin at a position from the time with shards."""
+        name = resolved.command.full_name
+        if name == "RAFT.WATCH" and self._paths is None and self.node.shards.has_directory:
+            with suppress(CommandError):
+                request = parse_watch(resolved.argv, self.client.db, 0)
+                return request.after is not None and not request.follows_moves
+        return (name == "RAFT.UNWATCH" and self._merged_watch is not None) or super()._may_handle(resolved)
 
     def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
         match resolved.command.full_name:
@@ -80,7 +100,8 @@ class ProxyPortDispatcher(ProxyDispatcher):
         if follows_moves:
             raise CommandError("MOVES follows one shard; leave it out on the proxy port, or use the client port")
         check_may_watch(client)
-        watch = MergedWatch(self._router, client, self._sender, interests, after)
+        sender = sender_of(client, LINEARIZABLE) if self._paths is None else self._sender
+        watch = MergedWatch(self._router, client, sender, interests, after)
         try:
             position = await watch.start()
             authorize(self.node, client, resolved)  # its permissions may have changed meanwhile

@@ -302,7 +302,7 @@ class UpstreamReceiver(Dispatcher):
         state, (reply,) = self.node.machine.shards, replies
         if isinstance(reply, RaftKVError):
             return reply
-        ranges = [[item.first, item.last] for item in state.map.ranges() if item.shard == state.number]
+        ranges = [[item.first, item.last] for item in state.map.ranges() if item.shard == state.directory_number]
         return (
             [ranges, reply, 1] if self.node.machine.keyspace.placement.prefixes_in(self.client.db) else [ranges, reply]
         )

@@ -44,11 +44,11 @@ class Proxy(Component):
         node.machine.shards.listeners.append(self._check_slots)
 
     def _check_slots(self) -> None:
-        """Act within the applies that shard the cluster and take the first slots away. A lagging node may reach both in
-        one step.
+        """Act within the applies that shard or unshard the cluster, and that take the first slots away. A lagging node
+        may reach several in one step.
         """
-        if self._node.shards.enabled and not self._is_sharded:
-            self._is_sharded = True
+        if self._node.shards.enabled != self._is_sharded:
+            self._is_sharded, self._has_all_slots = self._node.shards.enabled, True
             for proxied in list(self._clients.by_id.values()):
                 proxied.connection.refresh_dispatch()
         if self._has_all_slots and FOREIGN in (self._node.machine.keyspace.slot_states or b""):
@@ -68,7 +68,7 @@ class Proxy(Component):
         if not self._is_stale:
             return
         self._is_stale = False
-        if not node.shards.enabled:
+        if not node.shards.has_directory:
             return
         router.reload()
         seen = router.shards(), node.machine.shards.directory.eventual
@@ -112,7 +112,8 @@ class Proxy(Component):
     def handler_of(self, client: Client, resolved: ResolvedCommand) -> Special | None:
         """Implement :class:`raftkv.server.connections.host.OtherShards`."""
         self._reload()
-        if (handler := self._subscribers.handler_of(client, resolved)) is not None or not self._node.shards.enabled:
+        is_coordinated = self._node.shards.enabled or any(client.watch_shards.values())  # also after Unshard
+        if (handler := self._subscribers.handler_of(client, resolved)) is not None or not is_coordinated:
             return handler
         return whole_keyspace.handler_of(self.router, client, resolved)
 

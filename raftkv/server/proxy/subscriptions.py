@@ -58,7 +58,7 @@ class RemoteSubscriptions:
         """Without ``shard_channels``, those are left to the client's node."""
         self._router = router
         self._client = client
-        self._kinds = (CHANNEL, PATTERN, SHARD) if shard_channels else (CHANNEL, PATTERN)
+        self._kinds: tuple[SubscriptionType, ...] = (CHANNEL, PATTERN, SHARD) if shard_channels else (CHANNEL, PATTERN)
         self._feeds: dict[int, _Feed] = {}
         self._turn = asyncio.Lock()
         self._repair: asyncio.Task[None] | None = None
@@ -137,7 +137,7 @@ class RemoteSubscriptions:
     def _wanted(self) -> dict[int, set[Subscription]]:
         router, client = self._router, self._client
         wanted: defaultdict[int, set[Subscription]] = defaultdict(set)
-        if client.closing or not router.node.shards.enabled:
+        if client.closing or not router.node.shards.has_directory:
             return wanted
         others = {*router.shards()} - {router.home}
         made = [(kind, name) for kind in self._kinds for name in client.subscribed(kind)]
@@ -167,6 +167,11 @@ class RemoteSubscriptions:
             upstream = await self._router.pool.lease(Destination(shard, self._client.user))
             feed = self._feeds[shard] = _Feed(self._router, self._client, upstream, self)
         await feed.update(wanted)
+
+    def close(self) -> None:
+        """Leave all subscriptions to the client's node."""
+        self._kinds = ()
+        self.repair()
 
     def repair(self) -> None:
         """Synchronize in the background, for as long as it takes."""

@@ -79,6 +79,14 @@ class ProxyTracking:
                 self._early[client.id] = client
                 self._table.flush(client)
 
+    def hand_back(self, client: Client) -> None:
+        """Return a client without pending replies to the node's own table, which knows nothing about its cache."""
+        if (options := client.tracking) is not None:
+            self._early.pop(client.id, None)
+            self._table.stop(client)
+            self._router.node.tracking.start(client, options)
+            self._router.node.tracking.flush(client)
+
     def caches_unasked(self, client: Client, key: bytes, *, is_written: bool) -> bool:
         """Return whether the client may cache a key that is not tracked for this command: what it reads with BCAST, and
         what it writes with NOLOOP.

@@ -115,10 +115,16 @@ class Administration:
         now_ms = await replica.barrier()
         if replica.state.number:
             raise BusyError(f"this cluster has just become shard {replica.state.number}; nothing was done, try again")
-        is_first = replica.state.number is None
-        if is_first and isinstance(change, Place | Unplace):
-            return await self._place_unsharded(change)
-        before = self._first_directory(change, now_ms) if is_first else replica.state.directory
+        if replica.state.number is None:
+            if isinstance(change, Place | Unplace):
+                return await self._place_unsharded(change)
+            if not isinstance(change, Add):
+                raise CommandError("this cluster is not sharded; add a shard first")
+            check_may_shard(replica.machine.sharding_veto())
+        is_first = replica.state.directory_number is None
+        before = self._first_directory(now_ms) if is_first else replica.state.directory
+        if replica.state.number is None:
+            before = replace(before, placement=replica.machine.keyspace.placement.rules or UNSET)
         after, plan = await self._plan(change, before)
         plan = replace(plan, warnings=(*plan.warnings, *await self._preflight(change, plan)))
         if change.dry_run or after == before:
@@ -144,14 +150,10 @@ class Administration:
             warnings += await broken_by_sharding(self._replica)
         return warnings
 
-    def _first_directory(self, change: Change, now_ms: int) -> Directory:
-        if not isinstance(change, Add):
-            raise CommandError("this cluster is not sharded; add a shard first")
-        check_may_shard(self._replica.machine.sharding_veto())
+    def _first_directory(self, now_ms: int) -> Directory:
         status = self._replica.status()
         own = Shard(0, status.cluster_id, listed_members(status.members))
-        rules = self._replica.machine.keyspace.placement.rules
-        return Directory(shards=(own,), id=f"{status.cluster_id}-{now_ms:x}", placement=rules or UNSET)
+        return Directory(shards=(own,), id=f"{status.cluster_id}-{now_ms:x}")
 
     async def _plan(self, change: Change, directory: Directory) -> tuple[Directory, Plan]:
         unchanged = Plan(directory.revision)
@@ -298,7 +300,7 @@ class Administration:
         is_empty = not (machine.eventual or any(database.size for database in machine.keyspace.databases))
         members = self._replica.status().members
         veto = machine.sharding_veto()
-        return Candidate(members, machine.cluster_version, machine.shards.number, is_empty, now_ms, veto)
+        return Candidate(members, machine.cluster_version, machine.shards.directory_number, is_empty, now_ms, veto)
 
 
 def _listed(directory: Directory, number: int) -> Shard:

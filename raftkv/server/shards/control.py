@@ -43,7 +43,7 @@ _Loop: TypeAlias = Callable[[], Steps[None]]
 
 
 class ShardControl:
-    """One node's part in a sharded cluster. On an unsharded cluster it only answers requests.
+    """One node's part in a sharded cluster. Until the first shard is added, it only answers requests.
 
     Call :meth:`step` about ten times a second and after a change of leader, and pass requests to ``rpc.serve``.
     """
@@ -64,7 +64,7 @@ class ShardControl:
         self.prober = Prober(replica, view, rpc)
         self.empty_keys = EmptyKeys(replica, rpc, self.participant)
         self.mover = Mover(replica, view, rpc, self.participant.queue)
-        self.coordinator = Coordinator(replica, view, rpc)
+        self.coordinator = Coordinator(replica, view, rpc, self.participant.queue)
         self.placer = Placer(replica, view, rpc, self.gossip, self.participant.queue)
         self.administration = Administration(replica, rpc, self.gossip, self.placer)
         self.spreader = LeaderSpreader(replica, view, rpc)
@@ -75,7 +75,7 @@ class ShardControl:
         self._stopped = False
         rpc.register_steps(DESCRIBE, lambda _request: self._describe())
         replica.state.listeners.append(self._on_state_change)
-        if replica.state.number is not None:
+        if replica.state.directory_number is not None:
             view.on_state_change()
 
     @property
@@ -89,7 +89,7 @@ class ShardControl:
 
     def step(self) -> None:
         """Start the loops that this node's role calls for, or restart one that a bug has ended."""
-        number = self._replica.state.number
+        number = self._replica.state.directory_number
         if number is None or self._stopped:
             self._cancel()
             return
@@ -178,9 +178,16 @@ class ShardControl:
         await self._replica.barrier()
         state = self._replica.state
         keys, size = total_size(self._replica.machine.keyspace)
-        directory, health = state.directory if state.number == 0 else None, self.health()
+        directory, health = None if state.number else state.directory, self.health()
         return Description(
-            self._report(), keys, size, directory, self.recovery.in_doubt(), health.verdict, health.reasons
+            self._report(),
+            keys,
+            size,
+            directory,
+            self.recovery.in_doubt(),
+            health.verdict,
+            health.reasons,
+            is_sharded=state.number is not None,
         )
 
 

@@ -4,6 +4,7 @@
 2. Once every shard has logged the plan, and so refuses flushes, the plan is marked as running. The movers start.
 3. Once no shard has a slot left to give or a move open, the plan is removed.
 4. A draining shard retires once it has no slots and its client sessions have expired.
+5. Once all other shards have retired, shard 0 becomes an unsharded cluster again.
 
 Each decision follows from the directory and the shards' reports on its current revision, so a new leader simply goes on.
 """
@@ -17,18 +18,23 @@ from msgspec.structs import replace
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
-from raftkv.machine.shards.orders import Enlist, SetDirectory
+from raftkv.machine.shards.locks import EVERYTHING
+from raftkv.machine.shards.orders import Enlist, SetDirectory, Unshard
 from raftkv.rules import versioned
 from raftkv.server.shards.identity import LostMove
 from raftkv.server.shards.messages import ORDER, ShardReport
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.rpc import Rpc
+from raftkv.server.shards.transactions.lock_queue import LockQueue
 from raftkv.server.shards.view import ClusterView
 
 RETRY_S: Final = 0.25
 IDLE_S: Final = 1.0
 CONFIRM_S: Final = 5.0
 """A shard that has not confirmed a revision of a plan for this long is reported."""
+TURN_S: Final = 0.5
+"""How long the last shard holds back new transactions for those in progress to end, and then for their confirmation."""
+POLL_S: Final = 0.01
 GIVING_UP: Final = (
     "A shard that is gone for good can be removed with FORCE if it has no slots; otherwise recover it from its disks or "
     "a backup"
@@ -46,13 +52,20 @@ def with_shard(directory: Directory, shard: Shard) -> Directory:
     return replace(directory, shards=tuple(shard if item.number == shard.number else item for item in directory.shards))
 
 
+@versioned
+def can_unshard(_version: int) -> bool:
+    """Return whether shard 0 becomes an unsharded cluster once it is the last shard."""
+    return True
+
+
 class Coordinator:
     """Advances the directory as the shards report their progress."""
 
-    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc) -> None:
+    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc, queue: LockQueue) -> None:
         self._replica = replica
         self._view = view
         self._rpc = rpc
+        self._queue = queue
         self._join_error = ""
         self._revision_since = (0, 0.0)
         """The current revision, and when this leader first saw it."""
@@ -91,6 +104,9 @@ class Coordinator:
         await self._rpc.identity.check_moves(self._view.hints())
         if isinstance(self._rpc.identity.replaced, LostMove):
             return  # this directory may lack shards, and must not overwrite the copies of the others
+        if self._replica.state.number is None and (own := self._with_own_identity(before)) != before:
+            await self._replica.commit(SetDirectory(replace(own, revision=before.revision + 1)))
+            return
         if before.revision != self._revision_since[0]:
             self._revision_since = (before.revision, self._replica.clock.monotonic())
         newest = max((report.revision for report in self._view.reports.values()), default=0)
@@ -105,6 +121,31 @@ class Coordinator:
             after = replace(after, revision=before.revision + 1)
             if await self._replica.commit(SetDirectory(after)):
                 self._log(before, after)
+        elif self._replica.state.is_last and can_unshard(self._replica.machine.cluster_version):
+            await self._unshard()
+
+    async def _unshard(self) -> None:
+        replica = self._replica
+        end_turn = await self._queue.turn(EVERYTHING, TURN_S)
+        try:
+            async for _ in replica.attempts(POLL_S, replica.clock.monotonic() + TURN_S):
+                if not replica.machine.transactions.decisions:
+                    if await replica.commit(Unshard()):
+                        replica.log.info("cluster unsharded")
+                    return
+        finally:
+            end_turn()
+
+    def _with_own_identity(self, directory: Directory) -> Directory:
+        """An unsharded cluster is restored or recovered alone, with the directory of its original. It must not answer for
+        that one, nor call its retired shards.
+        """
+        status, (own, *retired) = self._replica.status(), directory.shards
+        is_copy = bool(own.incarnation and status.incarnation) and own.incarnation != status.incarnation
+        if own.cluster_id == status.cluster_id and not is_copy:
+            return directory
+        shards = Shard(0, status.cluster_id, listed_members(status.members)), *(replace(s, members=()) for s in retired)
+        return replace(directory, shards=shards, id=f"{status.cluster_id}-{self._replica.clock.wall_ms():x}")
 
     def _with_members(self, directory: Directory) -> Directory:
         for shard in directory.live_shards:

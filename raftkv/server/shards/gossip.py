@@ -103,7 +103,9 @@ class Gossip:
         deadline, upstream = clock.monotonic() + HEARTBEAT_S, self._upstream
         while not view.has_news(source, poll) and upstream == self._upstream and clock.monotonic() < deadline:
             await view.changed.wait(max(deadline - clock.monotonic(), PAUSE_S))
-        return view.update(source, poll, connected=self._replica.state.number == 0 or self._upstream is not None)
+        return view.update(
+            source, poll, connected=self._replica.state.directory_number == 0 or self._upstream is not None
+        )
 
     async def check_updates(self) -> None:
         """Look for moves that this shard has forgotten. Runs on every node."""
@@ -128,7 +130,7 @@ class Gossip:
                 elif not state.rebalancing and (hints := view.hints()) is not learned:
                     epochs = state.map.epochs
                     news = [item for item in hints if min(epochs[item.first : item.last + 1]) < item.epoch]
-                    if news := [item for item in news if item.shard != state.number]:
+                    if news := [item for item in news if item.shard != state.directory_number]:
                         await replica.commit(Learn(tuple(news)))
                     learned = hints
             except RaftKVError:
@@ -174,7 +176,7 @@ class Gossip:
     def refresh(self, shard: int) -> None:
         """Ask a shard for its leader and slots, unless it has just been asked."""
         call_later = self._replica.call_later
-        if shard != self._replica.state.number and shard not in self._refreshing:
+        if shard != self._replica.state.directory_number and shard not in self._refreshing:
             self._refreshing.add(shard)
             Task(call_later, self.describe(shard), lambda *_: self._allow_refresh(shard))
 
@@ -186,7 +188,7 @@ class Gossip:
         try:
             description = await self._rpc.request(shard, DESCRIBE, None)
         except RaftKVError as error:
-            if shard != self._replica.state.number and self._upstream is None:
+            if shard != self._replica.state.directory_number and self._upstream is None:
                 self._view.learn_silence(shard, self._rpc.unreachable)
                 self._has_own_opinion = True
             raise name_shard(shard, error) from None

@@ -62,7 +62,7 @@ class IdentityCheck:
     def refusal(self, expected: ShardIdentity, *, needs_data: bool = True) -> str:
         """Return why this node cannot answer for ``expected``, as a phrase to follow its name, or an empty string."""
         state, name = self._replica.state, f"shard {expected.number} of this cluster"
-        if (state.directory.id, state.number) != (expected.directory_id, expected.number):
+        if (state.directory.id, state.directory_number) != (expected.directory_id, expected.number):
             problem = f"is not in {name}"
         elif expected.incarnation and expected.incarnation != self._replica.status().incarnation:
             problem = f"is not in incarnation {expected.incarnation} of {name}"
@@ -111,7 +111,7 @@ class IdentityCheck:
                 self._replica.log.error("shard has lost its data", shard=self._replica.state.number, reason=self.loss)
 
     def _lost_move(self, moved: Iterable[SlotRange]) -> LostMove | None:
-        own, ranges = self._replica.state.number, self._replica.state.map.ranges()
+        own, ranges = self._replica.state.directory_number, self._replica.state.map.ranges()
         for item in moved:
             slot, at = item.first, bisect_left(ranges, item.first, key=attrgetter("last"))
             while slot <= item.last:
@@ -122,6 +122,8 @@ class IdentityCheck:
 
     def _replaces(self, expected: ShardIdentity) -> bool:
         state, own = self._replica.state, self._replica.status().incarnation
+        if state.number != state.directory_number:  # it is unsharded again, and so may have been restored alone
+            return False
         if (state.directory.id, state.number) != (expected.directory_id, expected.number):
             return state.number is None  # a caller with an old directory must not stop a group that was added again
         return bool(own and expected.incarnation) and own != expected.incarnation

@@ -91,6 +91,8 @@ class Description(Struct, frozen=True):
     health: str = ""
     """The leader's verdict on its shard. Older releases give none."""
     reasons: list[str] = []
+    is_sharded: bool = True
+    """False for shard 0 of a cluster that is unsharded again."""
 
 
 class Cursor(Struct, frozen=True, array_like=True):

@@ -92,8 +92,9 @@ class Placer:
                 raise CommandError(f"shard {gatherer} owns no slot that a rule could use")
             rules = (*rules, PlacementRule(slot, change.prefixes, change.databases))
             _check_rules(Placement(rules), replica.machine.eventual)
-        found = [] if directory.shards else [await self._find_obstacles(rules)]
-        for number in (shard.number for shard in directory.live_shards):
+        shards = [] if replica.state.number is None else directory.live_shards
+        found = [] if shards else [await self._find_obstacles(rules)]
+        for number in (shard.number for shard in shards):
             found.append(await self._rpc.request(number, FIND_OBSTACLES, rules, SEARCH_S))
             if found[-1].stranded:
                 raise CommandError(

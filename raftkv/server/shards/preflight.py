@@ -117,16 +117,17 @@ def _functions(keyspace: Keyspace) -> Iterator[str]:
     for (database, _, _), hook in () if table is None else table.hooks.items():
         if hook.library is not None and _CALL.search(libraries.get(hook.library, b"")):
             yield (
-                f"the {hook} of database {database} will fail whenever it uses a key outside the hash slot of the "
-                "written key; check that all its keys share that key's hash tag"
+                f"on the client port, the {hook} of database {database} will fail whenever it uses a key outside the "
+                "hash slot of the written key; write through the proxy port, or give all its keys that key's hash tag"
             )
     for name, code in sorted(libraries.items()):
-        for flag in ("no-cluster", "allow-cross-slot-keys"):
-            if flag.encode() in code:
-                yield (
-                    f"library '{printable_arg(name)}' uses the flag {flag}, which does not work with shards; keep its "
-                    "functions to one hash slot, and remove the flag"
-                )
+        if b"no-cluster" in code:
+            yield f"library '{printable_arg(name)}' uses the flag no-cluster, which shards refuse; remove the flag"
+        if b"allow-cross-slot-keys" in code:
+            yield (
+                f"library '{printable_arg(name)}' uses the flag allow-cross-slot-keys, which has no effect on a shard's "
+                "client port; call its functions through the proxy port or the Python client"
+            )
 
 
 async def _compaction_rules(replica: Replica) -> list[str]:

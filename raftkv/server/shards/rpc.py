@@ -124,7 +124,7 @@ class Rpc:
                 if delivery.after(failure, is_repeatable=method.repeatable) is Next.GIVE_UP:
                     break
                 continue
-            if recipient is not None and recipient.number != self._replica.state.number and response.leader:
+            if recipient is not None and recipient.number != self._replica.state.directory_number and response.leader:
                 self._view.learn_leader(recipient.number, response.term, response.leader)
             if response.error is not None:
                 raise ForwardedError(*response.error)

@@ -58,6 +58,11 @@ class Shards:
         return self._machine.shards.number is not None
 
     @property
+    def has_directory(self) -> bool:
+        """Whether this node's group is a shard, or is unsharded again. It then still answers as shard 0."""
+        return self._machine.shards.directory_number is not None
+
+    @property
     def number(self) -> int:
         """The number of this node's shard."""
         return self._machine.shards.number or 0
@@ -71,7 +76,7 @@ class Shards:
         return self._view.ranges()
 
     def shards(self) -> list[ShardView]:
-        """Return the shards that are not retired, by number. The list is empty if the cluster is not sharded."""
+        """Return the shards that are not retired, by number. The list is empty without a directory."""
         return self._view.shards()
 
     def client_address(self, shard: int) -> str:
@@ -95,7 +100,7 @@ class Shards:
     def check_identity(self, expected: ShardIdentity | None) -> None:
         """Raise RaftKVError unless this node is in the ``expected`` shard, or in any shard if that is None."""
         if expected is None:
-            if not self.enabled:
+            if not self.has_directory:
                 raise RaftKVError("it is not in a shard; check that it has its original data directory")
         elif refusal := self.control.rpc.identity.refusal(expected):
             raise RaftKVError(f"it {refusal}")
@@ -112,7 +117,7 @@ class Shards:
 
     def data_refusal(self) -> str:
         """Return why this node must not serve data to its own clients, or an empty string."""
-        return self.data_loss or (_NOT_ADDED if self._settings.shard_only and not self.enabled else "")
+        return self.data_loss or (_NOT_ADDED if self._settings.shard_only and not self.has_directory else "")
 
     # ------------------------------------------------------------ calls
     def register(self, method: Method[Q, Any], handler: Handler[Q]) -> None:
@@ -273,7 +278,7 @@ class ShardService(Shards, Component):
 
     def step(self) -> None:
         self._described = None
-        if self.enabled:
+        if self.has_directory:
             if self._announcing is None:
                 self._announcing = Task(self._call_later, self._announce())
             self.control.step()
@@ -286,7 +291,7 @@ class ShardService(Shards, Component):
         self.transport.close()
 
     def _step_soon(self) -> None:
-        if self.enabled:
+        if self.has_directory:
             self._call_later(0, self.step)
 
     async def _announce(self) -> None:

@@ -15,6 +15,7 @@ from raftkv.health import UNAVAILABLE, Health
 from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.state import Move
+from raftkv.server.shards.coordinator import can_unshard
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import Description, ShardReport
 from raftkv.server.shards.replica import Replica
@@ -29,7 +30,7 @@ async def cluster_status(
     replica: Replica, view: ClusterView, gossip: Gossip, unreachable: Container[str], own_health: Callable[[], Health]
 ) -> Json:
     """``unreachable`` is the set in which calls record the nodes that did not answer."""
-    if replica.state.number is None:
+    if replica.state.directory_number is None:
         return _unsharded(replica, own_health())
     answers: dict[int, Description | RaftKVError] = {}
     # Shard 0's answer may list shards that this node did not know.
@@ -44,7 +45,13 @@ async def cluster_status(
     errors = [shard["error"] for shard in shards if shard["error"] and shard["state"] in ("active", "draining")]
     errors += [error for report in reports for error in report.errors]
     errors += _duplicate_ids(view.shards())
-    return _status(directory, shards, ranges, reports, errors)
+    status, head = _status(directory, shards, ranges, reports, errors), answers.get(0)
+    if not isinstance(head, Description):
+        return status | {"enabled": replica.state.number is not None}
+    version = head.report.status.cluster_version  # 0 for earlier releases
+    if head.is_sharded and len(directory.live_shards) == 1 and version and can_unshard(version):
+        return status | {"phase": "finishing"}
+    return status | {"enabled": head.is_sharded}
 
 
 def _unsharded(replica: Replica, health: Health) -> Json:

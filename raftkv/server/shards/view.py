@@ -154,7 +154,7 @@ class ClusterView:
 
     def learn_directory(self, directory: Directory) -> None:
         state = self._replica.state
-        if state.number == 0 or directory.id != state.directory.id:
+        if state.directory_number == 0 or directory.id != state.directory.id:
             directory = state.directory
         if directory.revision > self._directory.revision or directory.id != self._directory.id:
             self._directory, self._digest = directory, xxh3_64_intdigest(encode_msgpack(directory))
@@ -207,7 +207,7 @@ class ClusterView:
         number = report.status.number
         if self.identity(number).incarnation not in ("", report.incarnation):
             return
-        if number != self._replica.state.number:
+        if number != self._replica.state.directory_number:
             self.learn_status(report.status)
         self.learn_ranges(report.ranges)
         known = self.reports.get(number)
@@ -224,7 +224,7 @@ class ClusterView:
                 plan = base.plan if change.same_plan else change.directory.plan
                 self.learn_directory(replace(change.directory, shards=tuple(shards.values()), plan=plan))
         for status in update.shards:
-            if status.number != self._replica.state.number:
+            if status.number != self._replica.state.directory_number:
                 self.learn_status(status)
         self.learn_ranges(update.ranges)
 

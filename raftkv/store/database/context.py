@@ -39,6 +39,7 @@ class KeyspaceContext:
         "sharing_databases",
         "slot_states",
         "snapshot_version",
+        "was_sharded",
         "watched_keys",
         "write_hash",
     )
@@ -82,6 +83,8 @@ class KeyspaceContext:
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
         self.slot_states: bytearray | None = None
         """The state of each slot (:mod:`raftkv.store.slots`), or None if the cluster is not sharded."""
+        self.was_sharded = False
+        """Whether the cluster is unsharded again."""
         self.placement = Placement()
         self.frozen_slots = range(0)
         """The slots that are being copied to another shard. Only expiry may change their keys."""

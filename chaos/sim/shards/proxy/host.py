@@ -48,7 +48,7 @@ class ProxyProcess:
     def _step(self) -> None:
         self.loop.call_later(STEP_S, self._step)
         self.now = self.node.monotonic()
-        if self.shards.enabled and self._changes_seen != (changes := self.shards.control.view.changed.count):
+        if self.shards.has_directory and self._changes_seen != (changes := self.shards.control.view.changed.count):
             self._changes_seen = changes
             self.router.reload()
         self.router.pool.sweep()

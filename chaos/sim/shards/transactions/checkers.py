@@ -59,7 +59,7 @@ class Atomicity:
         apply = machine.transactions.apply
 
         def observed(context: Context, args: Argv) -> Any:
-            number, result = machine.shards.number, None
+            number, result = machine.shards.directory_number, None
             if number is None or context.index <= self._shards[number].order_index:
                 return apply(context, args)
             self._shards[number].order_index = context.index

@@ -342,7 +342,8 @@ class TransactionCoordinator:
         owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
         home = watches[-1].shard if watches else self._replica.state.number or 0
         shards = [shard.number for shard in self._view.directory.live_shards]
-        findings, seed = None if self._old_shards() else attempt.findings, xxh3_64_intdigest(encode_msgpack(attempt.id))
+        may_explore = self._replica.state.number is not None and not self._old_shards()
+        findings, seed = attempt.findings if may_explore else None, xxh3_64_intdigest(encode_msgpack(attempt.id))
         return TransactionPlan(transaction, owner, shards, home, self._replica.machine, findings, seed)
 
     def _old_shards(self) -> list[int]:
@@ -369,6 +370,8 @@ class TransactionCoordinator:
 
     async def _attempt(self, attempt: _Attempt) -> bytes:
         transaction = attempt.transaction
+        if self._replica.state.number is None and any(item.shard for item in transaction.watches):
+            raise _ChangedError("")  # that shard has retired, and this one can no longer lock
         plan = self._plan(attempt)
         parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)

@@ -180,9 +180,9 @@ class EmptyKeys:
             Claim(frozenset(map(machine.keyspace.placement[question.database], keys)), keys, False),
         )
         keyspace, context.db_index = context.keyspace, question.database
-        if keyspace.slot_states is None or not machine.shards.is_valid or machine.refusal is not None:
+        if not machine.shards.is_valid or machine.refusal is not None:
             return Answer(must_run=True)
-        if FOREIGN in (states := {keyspace.slot_states[slot] for slot in claim.slots}):
+        if FOREIGN in (states := {keyspace.slot_states[slot] for slot in claim.slots if keyspace.slot_states}):
             return Answer(must_run=True)  # a transaction finds the new owner
         elements = self._count_elements(context, question)
         if elements is None or keyspace.observed_expiry_ms > machine.stamp_ms:

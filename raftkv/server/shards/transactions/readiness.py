@@ -158,7 +158,8 @@ class Readiness:
     def _serves(self, context: Context, condition: Condition) -> int:
         """Return how many waiters should run their command now."""
         states = context.keyspace.slot_states
-        if states is None or states[context.keyspace.placement[condition.database](condition.key)] == FOREIGN:
+        slot = context.keyspace.placement[condition.database](condition.key)
+        if not self._replica.state.is_valid or (states and states[slot] == FOREIGN):
             return 1  # the command finds the new owner
         try:
             return self._count_served(context, condition)

@@ -189,7 +189,8 @@ class World:
     def slots(self):
         """Return how many slots each shard owns, after asserting that each slot has exactly one owner."""
         claims = [
-            [item for item in group.state.map.ranges() if item.shard == group.state.number] for group in self.groups
+            [item for item in group.state.map.ranges() if item.shard == group.state.directory_number]
+            for group in self.groups
         ]
         owned = [slot for items in claims for item in items for slot in range(item.first, item.last + 1)]
         assert sorted(owned) == list(range(SLOTS))
