@@ -17,6 +17,7 @@ from msgspec import Struct
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
+from raftkv.store.placement import Placement
 from raftkv.store.slots import key_slot
 
 Kind: TypeAlias = Literal["command", "transaction", "script", "script with undeclared keys"]
@@ -48,6 +49,12 @@ class Span(Struct, array_like=True):
     kinds: set[Kind] = set()
     samples: int = 0
     seen_at: float = 0.0
+
+    def is_placed(self, placement: Placement) -> bool:
+        """Return whether one rule keeps the keys of all its prefixes together."""
+        rules = placement.prefixes_in(self.database)
+        slots = {next((slot for start, slot in rules if prefix.startswith(start)), None) for prefix in self.prefixes}
+        return len(slots) == 1 and None not in slots
 
 
 def merged(spans: Iterable[Span]) -> list[Span]:

@@ -99,7 +99,7 @@ async def _observed_spans(context: ServerContext) -> dict[str, object]:
             "samples": span.samples,
         }
         for span in spans
-        if span.database not in node.machine.eventual  # those stay on shard 0
+        if span.database not in node.machine.eventual and not span.is_placed(node.machine.keyspace.placement)
     ]
     missing = sorted(member.node_id for member in members(node) if reports.get(member.node_id) is None)
     return {"spanning": rows[:_SPANS_MAX], "nodes_missing": missing}

@@ -166,7 +166,9 @@ def test_the_first_add_reports_the_prefixes_that_would_span_shards(make_sharded)
         }
         assert (plan["warnings"], plan["nodes_missing"]) == ([], [])
         leader.request("ACL", "SETUSER", "ops", "on", ">secret", "+@all", "~ops:*")
-        assert "'rq:'" in cli(cluster, *words, "--dry-run")
+        cli(cluster, "shards", "place", "--prefix", "cache:", "0")
+        report = cli(cluster, *words, "--dry-run")
+        assert ("'rq:'" in report, "'cache:'" in report) == (True, False)
         leader.request("AUTH", "ops", "secret")
         member = cluster[1].members[0]
         target = cluster[1].status(cluster[1].running[0])["cluster"], member.node_id, f"127.0.0.1:{member.peer_port}"

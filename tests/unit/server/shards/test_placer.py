@@ -24,7 +24,7 @@ from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V10
 from tests.unit.server.shards import test_script_exploration as scripts
 from tests.unit.server.shards.harness import World
-from tests.unit.server.shards.test_script_exploration import encoded
+from tests.unit.server.shards.twin_world import encoded
 
 KEYS = [f"rq:{number}" for number in range(30)]
 RQ = (b"rq:",), ()
@@ -243,12 +243,30 @@ def test_bad_rules_and_old_shards_are_refused(world):
         mixed.change(Place(*RQ, 0))
 
 
+def test_rules_outlast_unsharding_and_can_change_before_the_next_add():
+    world = World(shards=2, spares=1)
+    world.wait(1)
+    change(world, Place(*RQ, 1))
+    for key in KEYS:
+        write(world, "SET", key, 1)
+    world.change(Remove(1))
+    assert not world.finish()["enabled"]
+    change(world, Place((b"more:",), (), 0))
+    for key in KEYS:
+        world[0].run(["SET", f"more:{key}", 1])
+    world.add(2)
+    assert [rule["prefixes"] for rule in world.finish()["placed"]] == [["rq:"], ["more:"]]
+    assert sizes(world) == [2 * len(KEYS), 0, 0]
+    change(world, Place((b"last:",), (), 2))
+    assert servers(world, "last:key") == [2]
+
+
 def test_only_buckets_and_channels_go_by_the_hash_slot():
     """Anything else must use ``keyspace.placement``, or it would look for a placed key on the wrong shard."""
     root = Path(raftkv.__file__).parent
     files = [path for part in ("machine", "server", "hooks") for path in (root / part).rglob("*.py")]
     assert {str(path.relative_to(root)) for path in files if re.search(r"\bkey_slot\b", path.read_text())} == {
-        "machine/shards/guard.py",
+        "server/analytics/slot_spans.py",
         "server/commands/cluster.py",
         "server/connections/redirector.py",
         "server/connections/routing.py",
