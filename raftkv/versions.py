@@ -108,6 +108,8 @@ TRANSACTION_SUMS: Final = since(V11)
 """Shards sum the IDs of their transactions, to notice equal losses."""
 OPEN_ROUNDS: Final = since(V11)
 """A transaction may lock more keys as its scripts find them."""
+PACKED_COMMANDS: Final = since(V11)
+"""The commands of a transaction across shards can stay unparsed."""
 RESTRICTED_VOTES: Final = since(V11)
 """A member that may have lost entries restricts its vote."""
 VALUE_PIECES: Final = since(V11)

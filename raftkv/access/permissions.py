@@ -26,6 +26,7 @@ from raftkv.util.bounded_cache import BoundedCache
 ALWAYS_ALLOWED: Final = frozenset(
     {
         "RAFT.KEYSPACE",
+        "RAFT.PIPELINE",
         "RAFT.SESSION OPEN",
         "RAFT.SESSION RUN",
         "RAFT.SLOTS",

@@ -52,7 +52,7 @@ from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order
+from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order, keep_read_order
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
@@ -330,7 +330,14 @@ class Policy:
             raise
 
     def _router(self, budget: RetryBudget) -> Router:
-        return Router(self.topology, self._tokens, self.rng, partial(self._attempt, budget), budget.backoff_s)
+        return Router(
+            self.topology,
+            self._tokens,
+            self.rng,
+            partial(self._attempt, budget),
+            budget.backoff_s,
+            may_read_stale=self._spreads_reads,
+        )
 
     def _attempt(
         self, budget: RetryBudget, shard: Shard, waiting: Sequence[Request]
@@ -421,6 +428,8 @@ class Policy:
             at = end
         if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
             pending = keep_key_order(chunk, moved)
+        if pending and self.topology.orders_pipelines and not self._spreads_reads:
+            pending = keep_read_order(chunk, pending)
         if outcome.error is None:
             return pending or (_crowded_out(chunk, budget) if isinstance(chunk[-1].reply, ResponseError) else [])
         if isinstance(budget.last_error, ResponseError) and budget.last_error.code == NoLeaderError.code:
@@ -481,7 +490,7 @@ class Policy:
             shard.nodes.check_soon()
             request.start_anew_after(Failure.STORED_REFUSAL)
             request.whole_keyspace = True
-        elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.whole_keyspace and request.finds_keys:
+        elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.whole_keyspace and request.may_cross_slots:
             budget.last_error = reply  # any session has stored this refusal too
             request.start_anew_after(Failure.STORED_REFUSAL)
             request.whole_keyspace = True

@@ -23,6 +23,7 @@ OUTSTANDING_MAX: Final = 1024
 pack: Final[Callable[[Any], bytes]] = hiredis.pack_command  # its type stub accepts only tuples of one item
 _MULTI: Final = pack((b"MULTI",))
 _WHOLE_KEYSPACE: Final = pack((b"RAFT.KEYSPACE", b"ALL"))
+_STRICT: Final = pack((b"RAFT.KEYSPACE", b"STRICT"))
 _OWN_SHARD: Final = pack((b"RAFT.KEYSPACE", b"SHARD"))
 PACKED_STATUS: Final = pack(tuple(STATUS))
 
@@ -87,6 +88,10 @@ class Request(Delivery):
     may_cross_slots: bool = True
     whole_keyspace: bool = False
     """Whether it is sent between RAFT.KEYSPACE ALL and SHARD, so that its node runs it on all shards that it needs."""
+    is_strict: bool = False
+    """Whether it is otherwise sent after RAFT.KEYSPACE STRICT, so that a script cannot take one shard's keys for all."""
+    joined: tuple[Request, Sequence[Request]] | None = None
+    """The unfinished RAFT.PIPELINE that begins with this request, and all that it stands for."""
     spans_shards: bool = False
     """Whether the command needs all shards, as DBSIZE does."""
     is_refused_by_one_shard: bool = False
@@ -136,7 +141,7 @@ class Request(Delivery):
     @property
     def replies(self) -> int:
         """How many replies the server sends."""
-        own = (len(self.commands) + 2 if self.atomic else 1) + 2 * self.whole_keyspace
+        own = (len(self.commands) + 2 if self.atomic else 1) + 2 * (self.whole_keyspace or self.is_strict)
         return own + (self.spans_shards and self.asks_status)
 
     @property
@@ -147,7 +152,7 @@ class Request(Delivery):
     def reply_among(self, replies: Sequence[Any]) -> Any:
         """Return the first error among the replies to one attempt, which is why EXEC failed, or else the result."""
         own = replies[:-1] if self.asks_status else replies
-        mode, own = (own[0], own[1:-1]) if self.whole_keyspace else (None, own)
+        mode, own = (own[0], own[1:-1]) if self.whole_keyspace else (None, own[1:-1] if self.is_strict else own)
         reply = next((reply for reply in own if isinstance(reply, ResponseError)), own[-1])
         if isinstance(mode, ResponseError) and self.kind is RequestKind.READ and not isinstance(reply, ResponseError):
             return ResponseError(f"CROSSSLOT the node has read only its own shard; upgrade it ({mode})")
@@ -202,8 +207,8 @@ class Request(Delivery):
             last = pack((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
         if self.atomic:
             last = b"".join([_MULTI, *map(pack, map(tuple, self.commands)), last])
-        if self.whole_keyspace:
-            last = _WHOLE_KEYSPACE + last + _OWN_SHARD
+        if self.whole_keyspace or self.is_strict:
+            last = (_WHOLE_KEYSPACE if self.whole_keyspace else _STRICT) + last + _OWN_SHARD
         return last + PACKED_STATUS if self.spans_shards and self.asks_status else last
 
 

@@ -5,29 +5,32 @@ The rules of :mod:`raftkv.routing.delivery` keep a write exactly-once while its 
 A request with keys in several slots is a transaction across shards, which the node that receives it coordinates. The
 shard of the session logs the decision, so the same rules apply as long as that shard has any of the keys.
 
-The shards of a pipeline work concurrently. Order is kept for each key, but not between keys.
+A pipeline takes effect in order. Its consecutive data commands are one transaction, RAFT.PIPELINE, which nothing can
+overtake. If they change shards only a few times, each *stretch* for one shard is one, which needs no lock. A transaction
+that is refused, as for full memory or by a hook, is halved until each command gets its own reply. Below cluster version
+11, and for reads that may be stale, the shards work concurrently, and order is kept only for each key.
 
-A script goes to the shard of its declared keys, and again as a transaction across shards if it is rolled back there for
-using others. So it runs alone, and the consecutive scripts of a pipeline share a transaction from the start.
+A command that is sent alone goes to the shard of its declared keys, and again as a transaction across shards if it is rolled
+back there because a script or a hook needs others.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from itertools import chain, count, takewhile
+from itertools import chain, count, groupby, islice, takewhile
 from random import Random
 from typing import Final, TypeAlias
 
-from raftkv.client.command_table import WRITE_ALL_SHARDS
+from raftkv.client.command_table import DATA_READS, DATA_WRITES, WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
 from raftkv.client.errors import CrossSlotError, ResponseError, typed_error
-from raftkv.client.key_slots import keys_of
-from raftkv.client.kinds import KILLS, full_name
+from raftkv.client.key_slots import SCRIPTS, keys_of
+from raftkv.client.kinds import KILLS, ORDINARY, full_name
 from raftkv.client.legacy.version9_spanning import MERGED, gather
 from raftkv.client.read_tokens import ReadTokens
-from raftkv.client.requests import Request, RequestKind
+from raftkv.client.requests import Request, RequestKind, pack
 from raftkv.client.topology import READ_MAP, Shard, Topology
-from raftkv.errors import BusyError, RaftKVError
+from raftkv.errors import AuthError, BusyError, RaftKVError
 from raftkv.routing.delivery import Failure
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
@@ -36,7 +39,15 @@ Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outc
 NOT_IN_TRANSACTION: Final = (
     "CROSSSLOT a transaction can hold a command for all keys only when every shard has cluster version 10"
 )
-SCRIPTS_TOGETHER_MAX: Final = 64
+STRETCHES_MAX: Final = 4
+"""Up to this many stretches run one after another. That costs about as much as a transaction across shards."""
+JOINED_MAX: Final = 2048
+JOINED_BYTES_MAX: Final = 512 * 1024
+SCRIPTS_MAX: Final = 64
+"""The limits for the commands of one transaction. Scripts share its time limit."""
+_PIPELINE: Final = b"RAFT.PIPELINE"
+_UNKNOWN_COMMAND: Final = "UNKNOWN COMMAND 'RAFT.PIPELINE'"
+_JOINABLE: Final = (DATA_READS | DATA_WRITES) & ORDINARY.keys()
 _ABORTED: Final = "was aborted by SCRIPT KILL"
 _ANY_DATABASE: Final = frozenset({b"PUBSUB", b"SPUBLISH", b"RAFT.TOKEN"})
 """The routed commands that do not depend on the selected database."""
@@ -46,8 +57,16 @@ class Router:
     """Runs the requests of one operation on a sharded cluster."""
 
     def __init__(
-        self, topology: Topology, tokens: ReadTokens, rng: Random, attempt: Attempt, backoff_s: Callable[[], float]
+        self,
+        topology: Topology,
+        tokens: ReadTokens,
+        rng: Random,
+        attempt: Attempt,
+        backoff_s: Callable[[], float],
+        *,
+        may_read_stale: bool,
     ) -> None:
+        self._may_read_stale = may_read_stale
         self._topology = topology
         self._tokens = tokens
         self._rng = rng
@@ -55,29 +74,39 @@ class Router:
         self._backoff_s = backoff_s
 
     def run(self, requests: Sequence[Request]) -> Flow:
-        """Run the requests until each is done. One that may need several shards runs alone, after those before it."""
-        yield from self._run(requests)
-        last = requests[-1] if requests else None  # repeating an earlier one would change the order
-        if last is not None and isinstance(last.reply, ResponseError) and last.reply.code == "NOSCRIPT":
-            yield from self._find_script(last)
-
-    def _run(self, waiting: Sequence[Request]) -> Flow:
-        while waiting:
+        """Run the requests until each is done. One that may need several shards runs after those before it."""
+        is_stale = self._may_read_stale and all(request.kind is RequestKind.READ for request in requests)
+        at, slot_of = 0, None
+        while at < len(requests):
             if (error := (yield from self.refresh())) is not None:
-                for request in waiting:
-                    request.reject(error)
+                for request in requests[at:]:
+                    if not request.done:
+                        request.reject(error)
                 return
-            for request in waiting:
-                request.place(self._topology.slot_of)
-            if waiting[0].spans_shards:
-                yield from self._span(waiting[0])
-            elif len(waiting) > 1 and len(scripts := [*takewhile(self._may_join, waiting[:SCRIPTS_TOGETHER_MAX])]) > 1:
-                yield from self._run_scripts(scripts)
-            elif self._runs_alone(waiting[0]) or len(waiting) == 1:
-                yield from self._send(self._destination(waiting[0]), waiting[:1])
+            first, topology = requests[at], self._topology
+            for request in (first,) if slot_of is topology.slot_of else requests[at:]:
+                request.place(slot_of := topology.slot_of)
+            if first.joined is not None:
+                yield from self._finish_joined(*first.joined)
+            elif first.spans_shards:
+                yield from self._span(first)
+            elif at + 1 == len(requests):
+                yield from self._run_alone(first)
+            elif topology.orders_pipelines and not (is_stale or topology.eventual):
+                yield from self._run_in_order(requests[at : at + JOINED_MAX])
+            elif self._runs_alone(first):
+                yield from self._run_alone(first)
             else:
-                yield from together([self._send(*group) for group in self._by_shard(waiting).items()])
-            waiting = [request for request in waiting if not request.done]
+                groups = self._by_shard([request for request in requests[at:] if not request.done])
+                yield from together([self._send(*group) for group in groups.items()])
+            while at < len(requests) and requests[at].done:
+                at += 1
+
+    def _run_alone(self, request: Request) -> Flow:
+        self._runs_alone(request)
+        yield from self._send(self._destination(request), [request])
+        if request.done and isinstance(request.reply, ResponseError) and request.reply.code == "NOSCRIPT":
+            yield from self._find_script(request)
 
     def refresh(self) -> Generator[Effect, Outcome, RaftKVError | None]:
         """Read the map again if that is due. Return an error if there is no map at all, and none can be read."""
@@ -116,29 +145,8 @@ class Router:
         is_coordinated = request.crosses_slots or (finds_keys and not request.is_script)
         if is_coordinated and not request.in_doubt and not self._is_eventual(request):
             request.whole_keyspace = True
+        request.is_strict = finds_keys and request.is_script and self._topology.orders_pipelines
         return request.spans_shards or request.whole_keyspace or request.crosses_slots or finds_keys
-
-    def _may_join(self, request: Request) -> bool:
-        is_new = request.session is None and not request.in_doubt and request.kind is RequestKind.WRITE
-        is_sharded = self._topology.has_transactions and not self._is_eventual(request)
-        return is_new and request.is_script and request.finds_keys and is_sharded
-
-    def _run_scripts(self, scripts: Sequence[Request]) -> Flow:
-        """Run scripts as one transaction. If that is refused, run them one by one, so that each gets its own reply."""
-        joined = Request([item.commands[0] for item in scripts], RequestKind.WRITE, atomic=True, whole_keyspace=True)
-        try:
-            yield from self._run([joined])
-        finally:
-            joined.release_sequence()
-        reply = joined.reply
-        for at, request in enumerate(scripts):
-            if isinstance(reply, list):
-                own = reply[at]
-                request.finish(typed_error(own, request.sole_command) if isinstance(own, ResponseError) else own)
-            elif isinstance(reply, ResponseError) and reply.definite and _ABORTED not in reply.message:
-                yield from self._run([request])
-            else:
-                request.finish(reply)
 
     def _is_eventual(self, request: Request) -> bool:
         return self._topology.eventual and request.commands[0][0].upper() not in _ANY_DATABASE
@@ -177,6 +185,56 @@ class Router:
                 self._tokens.passed_barrier(generation, barrier.reply)
         while waiting and shard.setbacks == setbacks:
             waiting = yield from self._attempt(shard, waiting)
+
+    # ---------------------------------------------------------------- pipelines in order
+    def _run_in_order(self, waiting: Sequence[Request]) -> Flow:
+        """Run the first requests, as many as can go together."""
+        requests = joinable(waiting)
+        stretches = [[*same] for _, same in islice(groupby(requests, self.owner), STRETCHES_MAX + 1)]
+        if len(stretches) > STRETCHES_MAX or (self._may_read_stale and len(requests) > 1):  # a lone read could be stale
+            yield from self._join(requests)
+        elif not stretches:
+            shard = self._destination(waiting[0])
+            keyless = [*takewhile(lambda item: _is_keyless(item) and self._destination(item) is shard, waiting)]
+            yield from self._send(shard, keyless) if keyless else self._run_alone(waiting[0])
+        elif all(item.kind is RequestKind.READ and not item.finds_keys for item in stretches[0]):
+            yield from self._send(self.owner(waiting[0]), stretches[0])
+        else:
+            yield from self._join(stretches[0])
+
+    def _join(self, requests: Sequence[Request]) -> Flow:
+        if len(requests) == 1:
+            yield from self.run(requests)
+            return
+        writes = any(request.kind is RequestKind.WRITE for request in requests)
+        raw = b"".join([pack(tuple(request.commands[0])) for request in requests])
+        joined = Request([[_PIPELINE, raw]], RequestKind.WRITE if writes else RequestKind.READ, whole_keyspace=True)
+        joined.slot_of, joined.known_slots = (
+            self._topology.slot_of,
+            set().union(*[request.slots for request in requests]),
+        )
+        requests[0].joined = joined, requests
+        yield from self._finish_joined(joined, requests)
+
+    def _finish_joined(self, joined: Request, requests: Sequence[Request]) -> Flow:
+        try:
+            yield from self.run([joined])
+        except BaseException:  # the caller may run the pipeline again
+            joined.release_sequence()
+            joined.in_doubt |= joined.session is not None and not joined.done
+            raise
+        requests[0].joined, reply = None, joined.reply
+        if isinstance(reply, list):
+            for request, own in zip(requests, reply, strict=True):
+                request.finish(typed_error(own, request.sole_command) if isinstance(own, ResponseError) else own)
+        elif not (isinstance(reply, AuthError | ResponseError) and reply.definite) or _ABORTED in reply.message:
+            for request in requests:
+                request.finish(reply)
+        elif reply.message.upper().startswith(_UNKNOWN_COMMAND):  # this shard has yet to be upgraded
+            self._topology.orders_pipelines = False
+        else:
+            yield from self.run(requests[: len(requests) // 2])
+            yield from self.run(requests[len(requests) // 2 :])
 
     # ---------------------------------------------------------------- commands that span shards
     def _span(self, request: Request) -> Flow:
@@ -230,10 +288,47 @@ class Router:
             if exists == [1]:
                 request.leave_session()
                 request.done = False
-                yield from self._run([request])
+                while not request.done:  # not through run(), which would ask again after another NOSCRIPT
+                    yield from self.refresh()
+                    self._runs_alone(request)
+                    yield from self._send(self._destination(request), [request])
 
     def _gather(self, request: Request) -> Generator[Effect, Outcome, object]:
         return gather(request, self._topology, self._rng, self._send, self.refresh, self._backoff_s)
+
+
+def joinable(waiting: Sequence[Request]) -> Sequence[Request]:
+    """Return the first requests that can share a transaction. An EVALSHA must not find the script of a later EVAL."""
+    size, has_scripts, calls_digest = 0, False, False
+    for at, request in enumerate(waiting):
+        argv = request.commands[0]
+        name, size = argv[0].upper(), size + sum(map(len, argv))
+        is_script = name in SCRIPTS
+        has_scripts |= is_script
+        is_new = request.session is None and not (request.done or request.in_doubt or request.whole_keyspace)
+        if not is_new or request.atomic or name not in _JOINABLE or not (is_script or len(request.slots) == 1):
+            return waiting[:at]
+        if at and (
+            size > JOINED_BYTES_MAX or (has_scripts and at >= SCRIPTS_MAX) or (calls_digest and name == b"EVAL")
+        ):
+            return waiting[:at]
+        calls_digest = calls_digest or name.startswith(b"EVALSHA")
+    return waiting
+
+
+def _is_keyless(request: Request) -> bool:
+    """Return whether no shard refuses a request for its slot, so that later ones cannot overtake it."""
+    return not (request.done or request.slots or request.finds_keys or request.spans_shards or request.whole_keyspace)
+
+
+def keep_read_order(chunk: Sequence[Request], pending: list[Request]) -> list[Request]:
+    """If ``chunk`` only reads, have all requests from the first ``pending`` one on run again. Return those not done."""
+    if any(request.kind is not RequestKind.READ for request in chunk):
+        return pending
+    again = [*chunk[chunk.index(pending[0]) :]]
+    for request in again:
+        request.done = False
+    return again
 
 
 def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:

@@ -58,6 +58,8 @@ class Topology:
         self.placed: PlacedPrefixes = ()
         """The placement rules of the client's database."""
         self.slot_of = slot_function(self.placed)
+        self.orders_pipelines = False
+        """Whether the cluster seems to have version 11, with RAFT.PIPELINE and RAFT.KEYSPACE STRICT."""
         self._cluster = b""
         """The id of the sharded cluster, once a node has named it."""
         self._incarnations: dict[int, bytes] = {}
@@ -158,6 +160,7 @@ class Topology:
             self.shards, self.eventual = shards, bool(reply[b"eventual"])
             if (placed := tuple(map(tuple, reply.get(b"placed", ())))) != self.placed:
                 self.placed, self.slot_of = placed, slot_function(placed)
+            self.orders_pipelines = bool(reply.get(b"orders_pipelines"))
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)
                 if self.eventual and self.home is self.first and address:  # any node accepts writes, so stay there

@@ -123,9 +123,22 @@ class EventualDatabase(Database):
             raise WrongTypeError
         return value
 
-    def run(self, data: Buffer, at: int, max_commands: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
+    def run(
+        self,
+        data: Buffer,
+        at: int,
+        max_commands: int,
+        proto: int,
+        slot_states: bytearray | None = None,
+        *,
+        writes: bool,
+    ) -> tuple[int, int, int, bytes]:
         # The fast path would take a quarantined key for a missing one.
-        return (at, 0, 0, b"") if self.quarantined else super().run(data, at, max_commands, proto, writes=writes)
+        return (
+            (at, 0, 0, b"")
+            if self.quarantined
+            else super().run(data, at, max_commands, proto, slot_states, writes=writes)
+        )
 
     def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
         return ([], 0) if self.quarantined else super().run_each(rows, proto, writes=writes)

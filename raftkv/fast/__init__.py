@@ -16,7 +16,7 @@
 * :func:`split_replies` and :func:`decode_scalars` take encoded replies apart, :func:`total_length` measures them, and
   :func:`encode_reply` encodes the reply of a Python handler;
 * :func:`split_by_shard` and :func:`merge_replies` divide a pipeline among shards and put its replies back in order,
-  and :func:`advance_replies` finds where replies end;
+  :func:`describe_commands` lists its slots and names, and :func:`advance_replies` finds where replies end;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
   :func:`apply_strings` applies such operations from other members;
 * :class:`MemoryAccounting` tracks the size and the LRU/LFU data of each key while memory is limited, :func:`weigh`
@@ -79,6 +79,7 @@ try:
         decode_scalars,
         decode_score,
         delete_keys,
+        describe_commands,
         encode_reply,
         find_cold,
         has_prefix,
@@ -155,7 +156,7 @@ except ImportError:
     from raftkv.fast.plain_find_cold import find_cold
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
-    from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
+    from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
@@ -186,6 +187,7 @@ __all__ = [
     "decode_scalars",
     "decode_score",
     "delete_keys",
+    "describe_commands",
     "encode_reply",
     "find_cold",
     "has_prefix",

@@ -22,6 +22,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("scan_groups", scan_groups, METH_FASTCALL),
     METHOD("split_replies", split_replies, METH_VARARGS),
     METHOD("split_by_shard", split_by_shard, METH_VARARGS),
+    METHOD("describe_commands", describe_commands, METH_VARARGS),
     METHOD("merge_replies", merge_replies, METH_VARARGS),
     METHOD("advance_replies", advance_replies, METH_VARARGS),
     METHOD("encode_reply", encode_reply, METH_FASTCALL),

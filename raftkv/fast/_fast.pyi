@@ -45,6 +45,7 @@ from raftkv.fast.plain_numbers import interleave as interleave
 from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
 from raftkv.fast.plain_numbers import within_bounds as within_bounds
 from raftkv.fast.plain_proxy import advance_replies as advance_replies
+from raftkv.fast.plain_proxy import describe_commands as describe_commands
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
 from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase

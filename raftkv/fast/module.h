@@ -28,7 +28,8 @@ Function decode_score;                                    /* numbers.c */
 FastFunction parse;                                       /* parse.c */
 FastFunction database_parts;                              /* parts.c */
 FastFunction key_has_prefix;                              /* prefixes.c */
-Function split_by_shard, merge_replies, advance_replies;  /* proxy.c */
+Function split_by_shard, describe_commands;               /* proxy.c */
+Function merge_replies, advance_replies;                  /* proxy.c */
 Function split_replies, decode_scalars, total_length;     /* replies.c */
 FastFunction encode_reply;                                /* replies.c */
 FastFunction run, run_each, run_sessions, delete_keys;    /* run.c */

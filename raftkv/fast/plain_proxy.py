@@ -31,19 +31,36 @@ def split_by_shard(
     """
     order, at = array("H"), 0
     parts: dict[int, tuple[int, list[bytes]]] = {}
-    commands, end = parse(data, 0, max(count, 0), len(data), len(data))
-    if count < 1 or len(commands) < count or end < len(data):
+    if (routed := _with_slots(data, count, table, placed)) is None:
         return None
-    for argv in commands:
-        slots = {_slot_of(key, placed) for key in _keys_at(argv, table.get(argv[0].upper(), 0))}
-        if len(slots) != 1:
-            return None
-        index, members = parts.setdefault(owners[slots.pop()], (len(parts), []))
+    for argv, slot in routed:
+        index, members = parts.setdefault(owners[slot], (len(parts), []))
         size = len(str(len(argv))) + 3 + sum(len(str(len(word))) + len(word) + 5 for word in argv)
         order.append(index)
         members.append(data[at : at + size])
         at += size
     return order.tobytes(), [(shard, b"".join(members), len(members)) for shard, (_, members) in parts.items()]
+
+
+def describe_commands(
+    data: bytes, count: int, table: dict[bytes, int], placed: tuple[tuple[bytes, int], ...] = ()
+) -> tuple[bytes, set[bytes]] | None:
+    """Return the slot of each command, as little-endian 16-bit numbers, and the names as they are spelled. Return None
+    where :func:`split_by_shard` does.
+    """
+    if (routed := _with_slots(data, count, table, placed)) is None:
+        return None
+    return b"".join(slot.to_bytes(2, "little") for _, slot in routed), {argv[0] for argv, _ in routed}
+
+
+def _with_slots(
+    data: bytes, count: int, table: dict[bytes, int], placed: tuple[tuple[bytes, int], ...]
+) -> list[tuple[list[bytes], int]] | None:
+    commands, end = parse(data, 0, max(count, 0), len(data), len(data))
+    slots = [{_slot_of(key, placed) for key in _keys_at(argv, table.get(argv[0].upper(), 0))} for argv in commands]
+    if count < 1 or len(commands) < count or end < len(data) or any(len(own) != 1 for own in slots):
+        return None
+    return [*zip(commands, map(set.pop, slots), strict=True)]
 
 
 def _keys_at(argv: list[bytes], position: int) -> list[bytes]:

@@ -151,6 +151,45 @@ PyObject *split_by_shard(PyObject *Py_UNUSED(module), PyObject *args)
     return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
 }
 
+PyObject *describe_commands(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Py_buffer data;
+    Py_ssize_t count, done = 0;
+    PyObject *table, *placed = NULL, *slots = NULL, *names = NULL, *result = NULL;
+    Arg name = {NULL, -1};
+    long position = 0;
+    const char *p, *end;
+    if (!PyArg_ParseTuple(args, "y*nO!|O", &data, &count, &PyDict_Type, &table, &placed))
+        return NULL;
+    p = data.buf;
+    end = p + data.len;
+    if (placed && !are_placed_prefixes(placed))
+        PyErr_SetString(PyExc_TypeError, "placed must be a tuple of (prefix, slot)");
+    else if (count > 0 && count <= data.len && (slots = PyBytes_FromStringAndSize(NULL, 2 * count)))
+        names = PySet_New(NULL);
+    for (; names && done < count; done++) {
+        const char *previous = name.at;
+        int slot = read_routed(&p, end, table, placed, &name, &position);
+        if (slot < 0)
+            break;
+        if (name.at != previous) {
+            PyObject *word = PyBytes_FromStringAndSize(name.at, name.size);
+            int failed = !word || PySet_Add(names, word);
+            Py_XDECREF(word);
+            if (failed)
+                break;
+        }
+        PyBytes_AS_STRING(slots)[2 * done] = (char)(slot & 0xff);
+        PyBytes_AS_STRING(slots)[2 * done + 1] = (char)(slot >> 8);
+    }
+    if (names && done == count && p == end)
+        result = PyTuple_Pack(2, slots, names);
+    Py_XDECREF(slots);
+    Py_XDECREF(names);
+    PyBuffer_Release(&data);
+    return result || PyErr_Occurred() ? result : Py_NewRef(Py_None);
+}
+
 PyObject *merge_replies(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Py_buffer order;

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, InvariantError, LimitError
+from raftkv.machine.packed import declarations_in, is_packed
 
 NOSPACE: Final = "NOSPACE"
 KINDS: Final = (NOSPACE,)
@@ -127,6 +128,8 @@ def takes_space(command: Command) -> bool:
 
 def any_takes_space(commands: Sequence[Argv]) -> bool:
     """Return whether any of the commands may use space. Unknown commands do not."""
+    if is_packed(commands):
+        return any(map(takes_space, declarations_in(commands[0])))
     for argv in commands:
         try:
             if takes_space(lookup(argv)):

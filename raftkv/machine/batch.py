@@ -23,7 +23,7 @@ FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the R
 =========  =================================================================================
 
 From cluster version 10, a RUN may hold a whole pipeline, and keeps all its replies. Its inner kind is then 128 plus the
-RESP version of the replies.
+RESP version of the replies. From cluster version 11, 4 is added if the pipeline stops at a command that is refused.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ FORWARDABLE: Final = frozenset({PLAIN, TXN, OPEN, WATCH, TICK, MODES, WAITING, O
 ALARM is excluded: it has to be the last group of its log entry, which a nested group cannot ensure.
 """
 
+IN_ORDER: Final = 4
 _PIPELINE: Final = 128
+_PIPELINES: Final = {_PIPELINE + sum(numbers): numbers for numbers in ((2,), (3,), (2, IN_ORDER), (3, IN_ORDER))}
+"""``Group.numbers`` of a pipeline in a session, by its inner kind."""
 _ENTRY: Final = struct.Struct("!BBQ")
 _GROUP: Final = struct.Struct("!BBII")
 _COUNT: Final = struct.Struct("!H")
@@ -114,7 +117,7 @@ class Group(NamedTuple):
     run: SessionRequest | None = None
     numbers: tuple[int, ...] = ()
     """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED; (RESP version,) for
-    a PLAIN group that is a pipeline in a session.
+    a PLAIN group that is a pipeline in a session, followed by IN_ORDER if no command may overtake a refused one.
     """
 
     @property
@@ -157,7 +160,7 @@ def encode_group(group: Group) -> bytes:
     kind, database, commands, data, watches, run, numbers = group
     head = b"" if kind == PLAIN else _NO_WATCHES if kind == TXN and not watches else _encode_head(group)
     if run is not None:
-        inner = _PIPELINE + numbers[0] if numbers else kind
+        inner = _PIPELINE + sum(numbers) if numbers else kind
         head = _RUN.pack(run.session, run.sequence, run.acknowledged, inner) + head
         kind = RUN
     return _GROUP.pack(kind, database, commands, len(head) + len(data)) + head + data
@@ -232,8 +235,8 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
             session, sequence, acknowledged, kind = _RUN.unpack_from(body)
             run = SessionRequest(session, sequence, acknowledged)
             at = _RUN.size
-            if kind - _PIPELINE in {2, 3}:
-                return new_group((PLAIN, database, commands, body[at:], (), run, (kind - _PIPELINE,)))
+            if kind in _PIPELINES:
+                return new_group((PLAIN, database, commands, body[at:], (), run, _PIPELINES[kind]))
         if kind == TXN:
             watches, at = _decode_watches(body, at)
         elif (layout := _NUMBERS.get(kind)) is not None:

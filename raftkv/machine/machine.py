@@ -43,6 +43,7 @@ from raftkv.machine.batch import (
     ALARM,
     DIGEST,
     FORWARDED,
+    IN_ORDER,
     MODES,
     OPEN,
     ORDER,
@@ -707,7 +708,9 @@ class StateMachine:
         # Beyond the room, sizes are estimates. The margin keeps those from deciding what a replica stores.
         cut = _pipeline_cut(context, sent_max)
         room = max(sent_max if is_awaited else 0, 2 * kept_max, 2 * cut)
-        replies, size, _, _ = self.runner.run_encoded(context, rest.data, rest.count, proto, room, cut=cut)
+        replies, size, _, _ = self.runner.run_encoded(
+            context, rest.data, rest.count, proto, room, cut=cut, in_order=IN_ORDER in group.numbers
+        )
         fits = size + len(earlier) <= kept_max
         replies = rest.merged(replies, self.keyspace.locked_slots if fits else ()) if replies else b""
         kept = replies if fits else _PIPELINE_TOO_LARGE * group.commands

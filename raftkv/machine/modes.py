@@ -44,7 +44,16 @@ class EventualPlaceholder(Database):
     def type_at(self, key: bytes) -> Any:
         return self.get(key)
 
-    def run(self, _data: Buffer, at: int, _most: int, _proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:  # noqa: ARG002 -- signature of the base class
+    def run(
+        self,
+        _data: Buffer,
+        at: int,
+        _most: int,
+        _proto: int,
+        _states: bytearray | None = None,
+        *,
+        writes: bool,  # noqa: ARG002 -- signature of the base class
+    ) -> tuple[int, int, int, bytes]:
         return at, 0, 0, b""
 
     def run_each(self, _rows: list[bytes], _proto: int, *, writes: bool) -> tuple[list[bytes], int]:  # noqa: ARG002 -- signature of the base class

@@ -16,7 +16,21 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv
 from raftkv.commands.scripts.locks import runs_in_version_1
 from raftkv.errors import ProtocolError
-from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
+from raftkv.machine.batch import (
+    ALARM,
+    DIGEST,
+    IN_ORDER,
+    MODES,
+    OPEN,
+    ORDER,
+    PLAIN,
+    TICK,
+    TXN,
+    WAITING,
+    WATCH,
+    Group,
+    commands_in,
+)
 from raftkv.machine.blocked_clients import RECALL, TRY
 from raftkv.machine.catalog import CATALOG
 from raftkv.machine.components import V3_COMPONENTS
@@ -89,7 +103,7 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
     """
     version = GROUP_VERSIONS.get(group.kind, V4)
     if group.is_session_pipeline:
-        return _PROXY_SESSIONS
+        return VersionRequirement(V11, "an ordered pipeline") if IN_ORDER in group.numbers else _PROXY_SESSIONS
     if group.kind in {PLAIN, TXN}:
         return max(map(command_requirement, commands or commands_in(group)), default=NO_REQUIREMENT)
     if group.kind == WAITING:

@@ -14,7 +14,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
 
 NOT_RUN: Final = b"-TRYAGAIN the replies before this command are large, so it did not run; send it again\r\n"
-"""The reply to the rest of a proxy's pipeline. The proxy sends those commands again, for each client separately."""
+"""The reply to the rest of a proxy's pipeline, also behind a refusal. The proxy sends those again, for each client."""
 CUT_SHARE: Final = 16
 """A proxy's pipeline stops at this fraction of the room for its replies, which leaves most of it for the last one."""
 REPLY_TOO_LARGE: Final = b"-UNKNOWN the command was applied, but its reply is too large; request less data at once\r\n"

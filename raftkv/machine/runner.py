@@ -37,7 +37,7 @@ from raftkv.machine.results import (
     is_too_long_to_keep,
     new_replies,
 )
-from raftkv.machine.shards.guard import SlotGuard
+from raftkv.machine.shards.guard import SlotGuard, runs_again
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
@@ -365,6 +365,10 @@ class Runner:
             return command.function(context, argv) if gate is None else gate.run(context, argv)
         return CommandError(f"'{command.full_name.lower()}' cannot be part of a replicated batch")
 
+    def has_fast_path(self, *, writes: bool) -> bool:
+        """Return whether commands may run on the fast path now."""
+        return not writes or (self._accepts_writes and self.stepper is None)
+
     def run_scalars(self, context: Context, raw: Buffer, commands: Sequence[Argv]) -> list[Reply]:
         """Run the leading ``commands``, whose RESP form is ``raw``, on the fast path, and return the same values as the
         general path would. The caller runs the rest.
@@ -491,6 +495,7 @@ class Runner:
         writes: bool = True,
         parsed: list[Argv] | None = None,
         cut: int = 0,
+        in_order: bool = False,
     ) -> EncodedReplies:
         """Run the ``count`` RESP-encoded commands in ``raw``, and encode the replies in RESP version ``proto`` (0
         discards them).
@@ -501,15 +506,16 @@ class Runner:
         counted but not kept. Commands that are given as ``parsed`` too all go to their handlers.
 
         Once the replies exceed ``cut`` bytes, if that is given, the other commands get NOT_RUN. For that to happen at the
-        same command on every replica, ``room`` must be at least twice as much.
+        same command on every replica, ``room`` must be at least twice as much. With ``in_order``, so do the commands
+        behind one that is refused and will run again.
 
         Raises InvariantError unless ``raw`` holds exactly ``count`` commands in canonical RESP.
         """
         at = size = misses = 0
-        together = 1
+        together, is_stopped = 1, False
         parts: list[bytes] = []
         errors: list[tuple[Argv, Reply]] = []
-        use_fast_path = not parsed and (not writes or (self._accepts_writes and self.stepper is None))
+        use_fast_path = not parsed and self.has_fast_path(writes=writes)
         while count:
             if cut and size + 4 * FAST_REPLY_BYTES_MAX > cut:  # the fast path would not stop there
                 use_fast_path = False
@@ -531,11 +537,13 @@ class Runner:
             together *= _GROWTH
             count -= len(commands)
             for argv in commands:  # each reply is encoded at once, so that large ones do not pile up
-                if cut and size > cut:
+                if is_stopped or (cut and size > cut):
                     parts.append(NOT_RUN)
                     size += len(NOT_RUN)
                     continue
                 reply = self.run_one(context, argv)
+                if in_order and runs_again(reply):
+                    is_stopped, use_fast_path = True, False
                 if not proto:
                     continue
                 if (encoded := encode_short(reply, proto, room - size)) is not None:

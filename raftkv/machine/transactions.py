@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 from itertools import repeat
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
@@ -15,17 +16,20 @@ from raftkv.commands.request_memory import ELEMENT_BYTES, new_budget
 from raftkv.commands.slots import data_command
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, UnlockedReads
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
+from raftkv.fast import parse
 from raftkv.machine.batch import Group, WatchedKey
+from raftkv.machine.packed import count_in, is_packed, names_in, writes_in
 from raftkv.machine.results import is_too_long_to_keep
 from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode
-from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.protocol.sizes import SMALL
+from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
+from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import versioned
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import OWNED, SLOTS
 from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS, LOGGED_PUBLISH
 
 if TYPE_CHECKING:
@@ -46,6 +50,7 @@ _ENCODED_AGAIN_BYTES_MAX: Final = 64 * 1024
 """Up to this size of a transaction, common commands take the fast path even after others, and are copied for that."""
 _FAST_BYTES_MAX: Final = 2 * FAST_REPLY_BYTES_MAX
 """More than the replies of one run of the fast path."""
+_ALL_OWNED: Final = bytearray([OWNED]) * SLOTS
 _NAME: Final = itemgetter(0)
 
 
@@ -132,10 +137,10 @@ def run_admitted(
         context.in_transaction, watchdog = True, context.time_together()
         try:
             if gate is None or not all_or_nothing:
-                refusal = _run_commands(runner, context, raw, commands, replies)
+                refusal = _run_commands(runner, context, raw, commands, replies, reply_bytes_max)
             else:
                 with gate.postponing(context) as react:  # the caller's writes come before those of hooks
-                    refusal = _run_commands(runner, context, raw, commands, replies)
+                    refusal = _run_commands(runner, context, raw, commands, replies, reply_bytes_max)
                 refusal = refusal or runner.run_postponed(context, commands[-1], react)
         finally:
             context.in_transaction, context.watchdog = False, watchdog
@@ -155,6 +160,8 @@ def may_be_refused(context: Context, commands: Sequence[Argv], reply_bytes_max: 
     """Return False if nothing can refuse an admitted transaction, which then needs no savepoint."""
     if context.keyspace.write_gate is not None or (context.out_of_memory and context.keyspace.extensions):
         return True
+    if is_packed(commands):
+        return not _WITHOUT_VALUES.issuperset(names_in(commands[0]))
     limits = context.keyspace.job_limits
     if not reply_bytes_max and (limits is None or not (limits.command_bytes_max or limits.request_bytes_max)):
         return not PLAIN_COMMANDS.issuperset(map(_NAME, commands))
@@ -172,9 +179,12 @@ def discarded(error: CommandError | None) -> CommandError:
 
 
 def _run_commands(
-    runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv], replies: list[Reply]
+    runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv], replies: list[Reply], reply_bytes_max: int
 ) -> CommandError | None:
     """Run the commands that have no reply yet. Return the refusal at which they stop because they can be rolled back."""
+    if is_packed(commands):
+        replies.append(reply := run_packed(runner, context, commands[0], reply_bytes_max))
+        return reply if isinstance(reply, CommandError) else None
     memory = None if context.keyspace.savepoint is None else context.memory
     if replies and memory is not None and (refusal := memory.hold_replies(replies)) is not None:
         return refusal
@@ -218,6 +228,39 @@ def _run_commands(
             if runner.after_command is not None:
                 runner.after_command()
     return None
+
+
+def run_packed(runner: Runner, context: Context, packed: Argv, reply_bytes_max: int) -> Raw | CommandError:
+    """Run packed commands, whose slots the caller has checked. If they only read or can be rolled back, stop at a
+    refusal, or once the replies exceed ``reply_bytes_max``, and return that error.
+    """
+    raw, proto, left, writes = packed[1], int(packed[2]), count_in(packed), writes_in(packed)
+    keyspace, reads, parts, at, together = context.keyspace, context.unlocked_reads, [b"*%d\r\n" % left], 0, 1
+    may_stop = keyspace.savepoint is not None or keyspace.local
+    room = reply_bytes_max if may_stop else sys.maxsize
+    while left and room >= 0:
+        if runner.has_fast_path(writes=writes):
+            at, done, _, part = context.db.run(raw, at, left, proto, _ALL_OWNED, writes=writes)
+            parts.append(part)
+            left, room = left - done, room - len(part)
+            if done:
+                together = 1
+                continue
+        commands, at = parse(raw, at, min(together, left), len(raw), len(raw))
+        left, together = left - len(commands), 8 * together
+        for argv in commands:
+            reply = runner.call(context, argv) if reads is None else _call_as_tried(runner, context, argv, reads)
+            is_error = isinstance(reply, CommandError)  # its wording may differ between releases, so it takes no room
+            if is_error and may_stop and is_refusal(reply):
+                return cast("CommandError", reply)
+            if not is_error and exceeds((reply,), room):
+                return reply_too_large(reply_bytes_max)
+            parts.append(encode(reply, proto))
+            if (room := room - (0 if is_error else len(parts[-1]))) < 0:
+                break
+            if runner.after_command is not None:
+                runner.after_command()
+    return reply_too_large(reply_bytes_max) if room < 0 else Raw(b"".join(parts))
 
 
 def _call_as_tried(runner: Runner, context: Context, argv: Argv, reads: UnlockedReads) -> Reply:

@@ -13,8 +13,9 @@ from chaos.sim.simulation import run_checked
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.runner import Runner
 from raftkv.routing.delivery import Failure
-from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand, Router
+from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand
 from raftkv.server.proxy.exchange import Exchange
+from raftkv.server.proxy.in_order import Pipeline
 from raftkv.server.proxy.router import MOVED
 from tests.repetition import in_soak
 from tests.simulation.engines import Simulator
@@ -96,14 +97,12 @@ def a_lost_reply_counts_as_declined(monkeypatch):
 
 
 def a_redirect_repeats_the_whole_pipeline(monkeypatch):
-    follow = Router.follow
+    unfinished = Pipeline._unfinished
 
-    def repeat_all(router, sender, commands, replies, **options):
-        if moved := [reply for reply in replies.items if reply.startswith(MOVED)]:
-            replies.put(range(len(commands)), moved[:1] * len(commands))
-        return follow(router, sender, commands, replies, **options)
+    def repeat_all(pipeline, replies, sent):
+        return [*sent] if unfinished(pipeline, replies, sent) else []
 
-    monkeypatch.setattr(Router, "follow", repeat_all)
+    monkeypatch.setattr(Pipeline, "_unfinished", repeat_all)
 
 
 def a_move_ends_a_blocked_pop(monkeypatch):

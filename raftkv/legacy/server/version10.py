@@ -18,7 +18,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.catalog import control
 from raftkv.server.client_state import PendingRequest
-from raftkv.server.commands import shards
+from raftkv.server.commands import shards, slots
 from raftkv.server.connections import across_slots
 from raftkv.server.proxy import blocking
 from raftkv.server.shards import coordinator
@@ -34,6 +34,7 @@ from raftkv.store.database.loads import too_much_cold_data
     blocking._takes_receipts,
     coordinator.can_unshard,
     shards.can_report_spans,
+    slots.orders_pipelines,
 )
 def _not_yet(_version: int) -> bool:
     return False

@@ -24,9 +24,10 @@ from raftkv.commands.slots import (
     slots_of,
     writes_all_shards,
 )
-from raftkv.errors import CommandError
+from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError
 from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.shards.locks import Locks, claim_of
+from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.slots import FOREIGN, LOCKED, OWNED
 
@@ -47,6 +48,13 @@ class CrossSlotError(CommandError):
 
     def __init__(self) -> None:
         super().__init__(f"Keys in request don't hash to the same slot; {HASH_TAG_ADVICE}")
+
+
+def runs_again(reply: Reply) -> bool:
+    """Return whether a reply refuses a command that is to be repeated: later, elsewhere or across shards."""
+    return isinstance(reply, CommandError) and (
+        reply.code == SlotError.code or reply.message.endswith(NEEDS_OTHER_SLOTS)
+    )
 
 
 class LockHolders(Protocol):

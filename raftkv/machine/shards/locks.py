@@ -6,13 +6,14 @@ is refused only if its own claim conflicts with a lock. Locks go by key name, wh
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import data_command, slot_keys, slots_of, writes_all_shards, writes_prefix
 from raftkv.errors import CommandError
+from raftkv.machine.packed import is_packed, slots_in, writes_in
 from raftkv.protocol.slots import SlotOf
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import LOCKED, OWNED, SLOTS
@@ -57,6 +58,8 @@ def claim_of(
     writes: bool = False,
 ) -> Claim:
     """Return the claim of ``commands``, and of further ``keys``, which may be written if ``writes`` is set."""
+    if is_packed(commands):
+        return Claim(slots_in(commands[0], keyspace.placement, database), None, writes_in(commands[0]))
     names, is_exact, slot_of = {*keys}, True, keyspace.placement[database]
     slots = {*map(slot_of, names)}
     for argv in map(unwrap_script, commands):
@@ -94,7 +97,8 @@ class Locks:
     """The claims that are held, by slot and holder."""
 
     def __init__(self) -> None:
-        self.by_slot: dict[int, dict[Hashable, Claim]] = {}
+        self.by_slot: dict[int, Mapping[Hashable, Claim]] = {}
+        """The slots of a claim share one mapping where they can, because a pipeline locks thousands."""
         self.are_in_use = False
         """Whether this process has ever seen a lock. It is not replicated."""
 
@@ -103,19 +107,21 @@ class Locks:
         states = keyspace.slot_states
         assert states is not None
         keyspace.locked_slots, keyspace.is_locked, self.are_in_use = self.by_slot.keys(), self.covers, True
+        by_slot, alone = self.by_slot, {holder: claim}
         for slot in claim.slots:
-            self.by_slot.setdefault(slot, {})[holder] = claim
+            by_slot[slot] = {**by_slot[slot], holder: claim} if slot in by_slot else alone
             if states[slot] == OWNED:
                 states[slot] = LOCKED
 
     def release(self, keyspace: Keyspace, holder: Hashable, claim: Claim) -> None:
         states = keyspace.slot_states
         assert states is not None
+        by_slot = self.by_slot
         for slot in claim.slots:
-            holders = self.by_slot[slot]
-            del holders[holder]
-            if not holders:
-                del self.by_slot[slot]
+            if len(by_slot[slot]) > 1:
+                by_slot[slot] = {other: held for other, held in by_slot[slot].items() if other != holder}
+            else:
+                del by_slot[slot]
                 if states[slot] == LOCKED:
                     states[slot] = OWNED
 
@@ -146,7 +152,7 @@ class Locks:
     def _near(self, claim: Claim) -> dict[Hashable, Claim]:
         found: dict[Hashable, Claim] = {}
         for slot in self.by_slot.keys() & claim.slots:
-            found |= self.by_slot[slot]
+            found.update(self.by_slot[slot])
         return found
 
 

@@ -1,7 +1,8 @@
 """Lets a pipeline in a session continue after locks have refused some of its commands.
 
-The session keeps those refusals marked as NOT_STORED, and a repetition of the request runs exactly their commands. So the
-shard's own node can repeat them in their turn, which the sender would miss, and each command still runs once.
+The session keeps those refusals marked as NOT_STORED, and a repetition of the request runs exactly their commands, and
+those that an ordered pipeline has held back behind one. So the shard's own node can repeat them in their turn, which the
+sender would miss, and each command still runs once.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Collection
 from typing import Final
 
 from raftkv.fast import split_replies
-from raftkv.machine.batch import Group, commands_in
+from raftkv.machine.batch import IN_ORDER, Group, commands_in
 from raftkv.machine.sessions import NOT_STORED
 from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.encoder import encode_commands
@@ -31,6 +32,8 @@ class Remainder:
         if NOT_STORED in stored:
             self._replies = split_replies(stored, [1] * group.commands) or []
             self._positions = [at for at, reply in enumerate(self._replies) if _is_marked(reply)]
+            if self._positions and IN_ORDER in group.numbers:
+                self._positions = [*range(self._positions[0], group.commands)]
             commands = commands_in(group)
             self.data, self.count = encode_commands([commands[at] for at in self._positions]), len(self._positions)
 

@@ -30,11 +30,12 @@ from raftkv.commands.traits import Growth
 from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
 from raftkv.hooks.table import HookTable, hooks_checksum
-from raftkv.machine.alarms import takes_space
+from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.growth import ARGUMENT_OVERHEAD_BYTES
 from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
+from raftkv.machine.packed import PACKED, count_in, is_packed, unpacked, writes_in
 from raftkv.machine.runner import Runner, reply_too_large
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards import admission
@@ -502,7 +503,7 @@ class TransactionState:
             found = [aborted.get(at, reply) for at, reply in enumerate(found)]
         if exceeds(found, REPLY_BYTES_MAX):
             found = _without_large_replies(context, part, found)
-        replies = [encode(reply, order.proto) for reply in found]
+        replies = [bytes(encode(reply, order.proto)) for reply in found]  # msgpack refuses Raw
         self._end(context, order.id, replies)
         runner.growth.settle(context, part.commands)
         if runner.serve_blocked is not None:
@@ -634,7 +635,7 @@ class TransactionState:
             if isinstance(order, orders.Commit) and order.id in self.prepared:
                 order = self.prepared[order.id].order
             if isinstance(order, orders.Prepare | orders.Decide) and order.part.database < self._database_count:
-                for argv in map(unwrap_script, order.part.commands):
+                for argv in map(unwrap_script, unpacked(order.part.commands)):
                     command = data_command(argv)
                     yield from ((order.part.database, key) for key in (command.values_read(argv) if command else ()))
         except CommandError:
@@ -702,12 +703,17 @@ def has_writes(part: Part, version: int = LATEST) -> bool:
 
 
 def _may_write(argv: Argv, version: int) -> bool:
+    if argv[0] == PACKED:
+        return writes_in(argv)
     return (command := data_command(unwrap_script(argv), version)) is not None and command.write
 
 
 @versioned
 def _unmeasured_bytes(_keyspace: Keyspace, part: Part, version: int) -> int:
     """Return the size of the commands that may add data. Apply does not count what a plain command adds."""
+    if is_packed(part.commands):
+        (packed,) = part.commands
+        return len(packed[1]) + 3 * ARGUMENT_OVERHEAD_BYTES * count_in(packed) if any_takes_space(part.commands) else 0
     return sum(
         sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
         for argv in part.commands

@@ -153,6 +153,8 @@ class Client:
     """Whether the client came through the proxy port, where the node appears as a master without cluster mode. Any node
     accepts writes there, and a client that saw a cluster or a replica would look for another address.
     """
+    strict_scripts: bool = False
+    """Set by RAFT.KEYSPACE STRICT."""
     whole_keyspace: bool = False
     """Whether the client has sent RAFT.KEYSPACE ALL on the client port."""
     readonly: bool = False

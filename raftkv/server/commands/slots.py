@@ -7,9 +7,17 @@ from __future__ import annotations
 
 from raftkv.commands.args import syntax_error
 from raftkv.commands.registry import Argv, command
+from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.server.context import ServerContext
 from raftkv.server.shards import ShardView
+
+
+@versioned
+def orders_pipelines(_version: int) -> bool:
+    """Return whether a shard can keep the order of a pipeline across slots."""
+    return True
 
 
 @command(
@@ -36,6 +44,7 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
         b"shard": number,
         b"eventual": int(context.client.db in (state.directory.eventual if number else node.machine.eventual)),
         b"sharded": int(state.number is not None),
+        b"orders_pipelines": int(state.number is not None and orders_pipelines(node.machine.cluster_version)),
         b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
         b"incarnations": [
             [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation
@@ -51,15 +60,33 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
     group="raft",
     since="raftkv 0.2.0",
     scope="server",
-    syntax="<ALL | SHARD>",
+    syntax="<ALL | SHARD | STRICT>",
     summary="With ALL, run this connection's commands and transactions on the keys of all shards, as the proxy port "
-    "does. SHARD returns to the rules of Redis Cluster.",
+    "does. SHARD returns to the rules of Redis Cluster. STRICT does too, but rolls back a script that would take one "
+    "shard's keys for all keys.",
 )
 def raft_keyspace(context: ServerContext, argv: Argv) -> Reply:
-    if (mode := argv[1].upper()) not in {b"ALL", b"SHARD"}:
+    if (mode := argv[1].upper()) not in {b"ALL", b"SHARD", b"STRICT"}:
         raise syntax_error()
     context.client.whole_keyspace = mode == b"ALL" and not context.client.standalone
+    context.client.strict_scripts = mode == b"STRICT"
     return OK
+
+
+@command(
+    "RAFT.PIPELINE",
+    arity=2,
+    flags="noscript no_multi",
+    group="raft",
+    since="raftkv 0.3.0",
+    scope="server",
+    syntax="commands",
+    summary="After RAFT.KEYSPACE ALL, run RESP-encoded data commands as one transaction across shards, and return their "
+    "replies. If any of them writes, this command must be inside RAFT.SESSION RUN.",
+    complexity="Depends on the commands",
+)
+def raft_pipeline(_context: ServerContext, _argv: Argv) -> Reply:
+    raise CommandError("RAFT.PIPELINE needs RAFT.KEYSPACE ALL, and a linearizable database of a sharded cluster")
 
 
 def _describe(shard: ShardView) -> Reply:

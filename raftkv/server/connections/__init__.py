@@ -9,7 +9,7 @@ from raftkv.server.connections.across_slots import (
     transact,
     watch_across_slots,
 )
-from raftkv.server.connections.admission import authorize, ends_transaction, is_cluster_wide
+from raftkv.server.connections.admission import admit, allows_fast_path, authorize, ends_transaction, is_cluster_wide
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, close_if_disconnected, has_hung_up, run_blocking
 from raftkv.server.connections.cached_reads import Tracker
@@ -47,6 +47,8 @@ __all__ = [
     "Tracker",
     "WritePath",
     "address_of",
+    "admit",
+    "allows_fast_path",
     "authorize",
     "blocking_timeout_ms",
     "caller_of",

@@ -15,7 +15,6 @@ from raftkv.commands.slots import writes_all_shards, writes_prefix
 from raftkv.commands.sorting import reads_other_slots
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import split_replies
-from raftkv.hooks.table import HookTable
 from raftkv.machine.batch import SessionRequest, WatchedKey
 from raftkv.machine.shards.transaction_orders import Once
 from raftkv.machine.transactions import DISCARDED
@@ -26,7 +25,7 @@ from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand
 from raftkv.server.connections.admission import take_transaction
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost
-from raftkv.server.connections.keys import keys_of, slots_in
+from raftkv.server.connections.keys import slots_in
 from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Transaction, Watch
 
@@ -46,10 +45,6 @@ def spans_slots(node: ConnectionHost, database: int, queue: Sequence[ResolvedCom
         item.argv[0].upper() in SCRIPTS or reads_other_slots(item.command, item.argv) for item in queue
     ):
         return True
-    if (hooks := HookTable.find(node.machine.keyspace)) is not None and can_reach_any_key(node.machine.cluster_version):
-        written = (key for item in queue if item.command.write for key in keys_of(item.argv))
-        if any(map(hooks.gate.may_see, written)):
-            return True
     if any(item.command.scope == "data" and writes_all_shards(item.command) for item in queue):
         return True
     if any(writes_prefix(item.command, item.argv) for item in queue):

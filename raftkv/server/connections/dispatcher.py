@@ -120,7 +120,7 @@ class Dispatcher:
         connection.fast_path = (
             allows_fast_path(node, client)
             and client.reply_on
-            and not (client.reply_skip or client.whole_keyspace)
+            and not (client.reply_skip or client.whole_keyspace or client.strict_scripts)
             and (tracking is None or (tracking.broadcast and not tracking.no_loop))
             and not (connection.redirects and self._routing.redirects)
         )

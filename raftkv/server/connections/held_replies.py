@@ -2,7 +2,7 @@
 
 Once a command is refused, so are the later ones for its slot in the same log entry. The connection starts nothing more,
 and once its requests in flight have completed, each refused slot gets one verdict for all its commands. Those that may
-then run again do so in their order.
+then run again do so in their order, and all later reads run again with them, so that none is older than an earlier one.
 
 A slot can become free between two entries. A read that has overtaken a refused one runs again with it. A write cannot be
 taken back, so the refused command fails instead; if its session has stored the refusal, it is redirected and its client
@@ -13,7 +13,7 @@ decides. That takes an aborted move, because a shard with locks logs a connectio
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -21,6 +21,7 @@ from raftkv import fast
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, InvariantError, RaftKVError
 from raftkv.fast.plain import READ
+from raftkv.machine.results import NOT_RUN
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.slots import SlotOf
 from raftkv.server.client_state import Client, is_stored, slot_of_reply
@@ -95,10 +96,20 @@ class HeldReplies:
         self._handle_overtaking()
         slots = {slot for outcome in self._outcomes for slot in outcome.refused.values()}
         if slots:
-            commands = [argv for item in self._outcomes for at in item.refused for argv in item.commands_at(at)]
+            commands = [argv for item, at, _ in self._to_repeat() for argv in item.commands_at(at)]
             self._redirector.resolve(self._connection, slots, self._deadline, self._decided, commands)
         else:
             self._finish()
+
+    def _to_repeat(self) -> Iterator[tuple[_Outcome, int, int]]:
+        """Yield the position of each refusal, and of each reply that is repeated with one, and the refused slot."""
+        slot = None
+        for outcome in self._outcomes:
+            for at, reply in enumerate(outcome.replies):
+                slot = outcome.refused.get(at, slot)
+                follows = at not in outcome.failed and (self._reads or reply == NOT_RUN)
+                if slot is not None and (at in outcome.refused or follows):
+                    yield outcome, at, slot
 
     def _handle_overtaking(self) -> None:
         waiting: defaultdict[int, list[tuple[_Outcome, int]]] = defaultdict(list)
@@ -108,11 +119,9 @@ class HeldReplies:
                 if at in outcome.refused:
                     if not outcome.is_stored(at):
                         waiting[outcome.refused[at]].append((outcome, at))
-                elif (
-                    waiting
-                    and at not in outcome.failed
-                    and (slot := _slot_of(outcome.commands_at(at), slot_of)) in waiting
-                ):
+                elif not waiting or at in outcome.failed or outcome.replies[at] == NOT_RUN:
+                    continue
+                elif (slot := _slot_of(outcome.commands_at(at), slot_of)) in waiting:
                     if self._reads:
                         outcome.refused[at] = slot
                     else:
@@ -134,6 +143,8 @@ class HeldReplies:
                     error = self._redirector.for_session(connection, slot, error, stored=False)
                 if error is not None:
                     self._fail(outcome, at, error)
+        for outcome, at, slot in self._to_repeat() if self._reads else ():
+            outcome.refused[at] = slot
         refused = [outcome for outcome in self._outcomes if outcome.refused]
         # One at a time, each request would wait for a turn of its own.
         is_order_kept = self._reads or connection.node.machine.transactions.locks.are_in_use
@@ -197,8 +208,10 @@ def _merge_repeated(outcome: _Outcome) -> None:
         return
     for at, reply in zip(sorted(outcome.refused), replies, strict=True):
         outcome.replies[at] = reply
-        if slot_of_reply(reply) is None:
+        if (slot := slot_of_reply(reply)) is None:
             del outcome.refused[at]
+        else:
+            outcome.refused[at] = slot
 
 
 def _slot_of(commands: Sequence[Argv], slot_of: SlotOf) -> int:

@@ -84,9 +84,11 @@ class Replies:
         while self._files:
             indexes, load = self._files.pop()
             try:
-                self.put(indexes, split_replies(load(), [1] * len(indexes)) or ())
+                loaded = split_replies(load(), [1] * len(indexes)) or []
             except OSError as error:
-                self.put(indexes, [encode(unreadable_error(error), 2)] * len(indexes))
+                loaded = [encode(unreadable_error(error), 2)] * len(indexes)
+            for at, reply in zip(indexes, loaded, strict=True):
+                self.items[at] = self.items[at] or reply  # a read that has run again has a later reply
         items, self.items = self.items, []
         return items
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv
 from raftkv.commands.routing import EVENTUAL
+from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
@@ -344,7 +345,7 @@ class ProxyDispatcher(Dispatcher):
 
         return after_sharing()
 
-    def _start_transaction(self, resolved: ResolvedCommand) -> Reply:
+    def _start_transaction(self, resolved: ResolvedCommand, *, has_left_slot: bool = False) -> Reply:
         client, queue = self.client, self.client.transaction or []
         version = self.node.machine.cluster_version
         is_coordinated = (
@@ -352,7 +353,7 @@ class ProxyDispatcher(Dispatcher):
         )
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"
         if queue or not is_once:
-            transactions.was_coordinated = is_coordinated and not client.eventual
+            transactions.was_coordinated = (is_coordinated or has_left_slot) and not client.eventual
         if transactions.was_coordinated:
             try:
                 check_portable(queue)
@@ -364,11 +365,24 @@ class ProxyDispatcher(Dispatcher):
             if is_once:
                 return exec_once_across_slots(self.connection, resolved, transactions.last_slot or 0)
             return exec_across_slots(self.connection)
+        may_repeat = bool(queue) and not (client.watches or client.eventual)
         try:
             prepared = transactions.prepare(queue)
         finally:
             leave_transaction(self.client)
-        return self._to_completion(prepared.run(self._sender, resolved.argv))
+        pending = self._to_completion(prepared.run(self._sender, resolved.argv))
+        return self._finish_in_slot(resolved, queue, pending) if may_repeat else pending
+
+    async def _finish_in_slot(
+        self, resolved: ResolvedCommand, queue: list[ResolvedCommand], pending: Awaitable[Reply]
+    ) -> Reply:
+        """Return the reply to a transaction in one slot, unless it was rolled back because a hook needs other slots."""
+        reply = await pending
+        if not (isinstance(reply, Raw) and needs_other_slots(reply)):
+            return reply
+        self.client.transaction = queue
+        reply = self._start_transaction(resolved, has_left_slot=True)
+        return await reply if isinstance(reply, Awaitable) else reply
 
     @versioned
     def _are_watches_coordinated(self, _version: int) -> bool:

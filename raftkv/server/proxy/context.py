@@ -96,6 +96,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the client has CLIENT TRACKING on, so that its scripts are to report the keys that they read."""
     receipts: bool = False
     """Whether the command is a blocking pop for whose elements the proxy gives a receipt."""
+    in_order: bool = False
+    """Whether a session's pipeline is to stop at a command that is refused, so that no later one overtakes it."""
 
     def reply_bytes_max(self, limit: int, clients_limit: float) -> int:
         """Return the limit for the replies of an exchange, given those for one client and for all."""

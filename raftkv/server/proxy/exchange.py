@@ -7,12 +7,13 @@ are one request of a session, so they run exactly once: a retry gets the stored 
 A write has no session, and is never sent twice, if it is
 
 * a client's write for this node's own shard, where it is as safe as that of any client of this node, unless
-  it shares a batch whose replies may be large: only a session's pipeline stops before they are too large to deliver,
+  it is part of a pipeline, or shares a batch whose replies may be large: only a session's pipeline stops at a refusal,
+  or before its replies are too large to deliver,
 * for an eventual database, where such a batch has only the placeholder of a session,
 * for a shard below cluster version 10,
 * not a data command, or
 * *declined*: the shard would reject one of the commands before it logs them. Without a session, each gets its own reply.
-  A declined batch is sent again for each client separately.
+  A declined batch is sent again for each client separately, and a declined pipeline in smaller parts.
 """
 
 from __future__ import annotations
@@ -205,11 +206,11 @@ class Exchange(Delivery):
         if not is_repeatable:
             self._end(replies if cause else b"", error)
             return
-        failure = self._classify(error)
+        failure, context = self._classify(error), self.sender.context
         match self.after(failure):
             case Next.RESEND:
                 self._retry_or_end(error)
-            case Next.START_ANEW if failure is Failure.DECLINED and self.sender.context.shared:
+            case Next.START_ANEW if failure is Failure.DECLINED and (context.shared or context.in_order):
                 self._end(NOT_RUN * self._count, None)
             case Next.START_ANEW if failure is Failure.DECLINED:
                 self._release_session(0)

@@ -20,6 +20,7 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
 from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, atomic_read, resolve
 from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.commands.slots import orders_pipelines
 from raftkv.server.connections import (
     Connection,
     ConnectionHost,
@@ -257,8 +258,11 @@ class UpstreamReceiver(Dispatcher):
         run, self._request = self._request, None
         if run is not None and not self._suits_database(run):
             self._decline()
+        elif run is None or kind == READ:
+            super()._submit(kind, request)
         else:
-            super()._submit(kind, request if run is None or kind == READ else SessionPipeline(request, run))
+            in_order = self._announced.in_order and orders_pipelines(self.node.machine.cluster_version)
+            super()._submit(kind, SessionPipeline(request, run, in_order=in_order))
 
     # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:

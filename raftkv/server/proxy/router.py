@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
-from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import slots_of
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
@@ -56,6 +55,8 @@ class Router:
         self.sessions = Sessions(node, self._do_upkeep, self.spawn)
         self.owners = array("H")
         """The presumed owner of each slot. It is empty until the cluster is sharded."""
+        self.joined: dict[Hashable, deque[Any]] = {}
+        """The pipelines that wait for a transaction (:mod:`raftkv.server.proxy.joined`)."""
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
@@ -166,7 +167,12 @@ class Router:
             if self.is_eventual(context.db):
                 if context.shared and returns_data(data):
                     head = session_head(ANONYMOUS, 1, len(data))
-            elif shard != self.home or context.unrestricted or (context.shared and returns_data(data)):
+            elif (
+                shard != self.home
+                or context.unrestricted
+                or context.in_order
+                or (context.shared and returns_data(data))
+            ):
                 sessions = self.sessions if self.sessions.are_supported(shard) else None
         return Exchange(self.pool, sessions, shard, sender, data, count, writes=writes, head=head)
 
@@ -183,20 +189,12 @@ class Router:
         """Run each command on the owner of its slot. The commands of one slot keep their order."""
         shards = {at: self.owner(sender.context.db, slot) for at, slot in enumerate(slots)}
         with closing(Replies(self.collected, len(commands))) as replies:
+            items = replies.items
             await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
-            return await self.follow(sender, commands, replies, writes=writes, patient=patient)
-
-    async def follow(
-        self, sender: Sender, commands: list[Argv], replies: Replies, *, writes: bool, patient: bool = False
-    ) -> list[bytes]:
-        """Run one client's commands whose reply is MOVED or NOT_RUN, and return the final replies."""
-        items = replies.items
-        with closing(replies):
             await self._redirect(sender, commands, replies, writes=writes, patient=patient)
             while NOT_RUN in items and replies.size <= self.node.settings.client_output_buffer_limit:
                 rest = [at for at, reply in enumerate(items) if reply == NOT_RUN]
-                db = sender.context.db
-                shards = {at: self.owner(db, _slot_of(commands[at], self.placement[db])) for at in rest}
+                shards = {at: self.owner(sender.context.db, slots[at]) for at in rest}
                 await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
                 await self._redirect(sender, commands, replies, writes=writes, patient=patient)
                 if all(items[at] == NOT_RUN for at in rest):  # a script of an earlier release may return this
@@ -304,11 +302,6 @@ def keys_in(command: Command, argv: Argv) -> list[bytes]:
         return command.keys_of(argv)
     except CommandError:
         return []
-
-
-def _slot_of(argv: Argv, slot_of: SlotOf) -> int | None:
-    resolved = resolve(unwrap_script(argv))
-    return first_slot(resolved.command, resolved.argv, slot_of) if isinstance(resolved, ResolvedCommand) else None
 
 
 def first_slot(command: Command, argv: Argv, slot_of: SlotOf) -> int | None:

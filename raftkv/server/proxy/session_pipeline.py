@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast import split_replies
-from raftkv.machine.batch import PLAIN, SessionRequest, new_group
+from raftkv.machine.batch import IN_ORDER, PLAIN, SessionRequest, new_group
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.connections import PendingPipeline
@@ -23,11 +23,12 @@ class SessionPipeline(PendingPipeline):
 
     __slots__ = ("_started", "group")
 
-    def __init__(self, request: PendingPipeline, run: SessionRequest) -> None:
+    def __init__(self, request: PendingPipeline, run: SessionRequest, *, in_order: bool) -> None:
         raw = request.raw or encode_commands(request.commands)
         super().__init__(request._queue, request.parsed, request.count, None, request.counts)
         self.first, self.raw = request.first, raw  # its scripts carry their rights already
-        self.group = new_group((PLAIN, self.database, self.count, raw, (), run, (self.client.proto,)))
+        numbers = (self.client.proto, IN_ORDER) if in_order else (self.client.proto,)
+        self.group = new_group((PLAIN, self.database, self.count, raw, (), run, numbers))
         self._started = self._queue.output.node.clock.monotonic()
 
     def complete(self, results: Sequence[Reply]) -> None:

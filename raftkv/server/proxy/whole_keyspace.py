@@ -11,14 +11,21 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
+from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast import parse, scan
+from raftkv.fast.plain import WRITE
+from raftkv.machine.batch import TXN, Group
+from raftkv.machine.packed import pack
 from raftkv.protocol.replies import NIL_ARRAY, Raw, Reply
-from raftkv.server.client_state import LINEARIZABLE, Client, ResolvedCommand, slot_of_result
+from raftkv.server.client_state import LINEARIZABLE, Client, PendingGroup, ResolvedCommand, resolve, slot_of_result
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
     Connection,
     Special,
+    admit,
+    allows_fast_path,
     blocking_timeout_ms,
     caller_of,
     ends_transaction,
@@ -32,7 +39,7 @@ from raftkv.server.connections import (
 )
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import Sender, login_of, sender_of
-from raftkv.server.proxy.pipelines import run_parsed
+from raftkv.server.proxy.in_order import run_parsed
 from raftkv.server.proxy.router import Router
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
@@ -48,6 +55,8 @@ def handler_of(router: Router, client: Client, resolved: ResolvedCommand) -> Spe
         run = _ask_shards if _spans_shards(client, resolved, eventual=True) else None
     elif client.transaction is not None:
         run = _exec if ends_transaction(resolved) and not client.transaction_failed else None
+    elif command.name == "RAFT.PIPELINE":
+        run = _run_pipeline
     elif command.scope == "data" and not is_cluster_wide(router.node, client, command):
         run = _run if inner is resolved else _run_in_session
     elif _spans_shards(client, resolved, eventual=False):
@@ -157,3 +166,41 @@ async def _exec(router: Router, connection: Connection, resolved: ResolvedComman
         leave_transaction(client)
     assert isinstance(pending, Awaitable)
     return _redirected(router, await pending)
+
+
+async def _run_pipeline(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
+    """Handle RAFT.PIPELINE. Unlike MULTI, it needs no permission, and no work for each command."""
+    node, client, started = connection.node, connection.client, connection.node.clock.monotonic()
+    _check_not_tracking(client)
+    session, raw = None if resolved.wrapped is None else parse_run(resolved.argv), resolved.argv[-1]
+    commands, count, writes = _admit_pipeline(connection, raw)
+    if writes and session is None:
+        raise CommandError("RAFT.PIPELINE can write only inside RAFT.SESSION RUN")
+    await router.scripts.share(commands)
+    reply = Raw(await transact(node, client.user, client.db, client.proto, commands, is_multi=True, session=session))
+    if reply.startswith(b"*"):
+        node.account.record_requests([PendingGroup(Group(TXN, client.db, count, raw), None, 2, client=client)], started)
+        node.account.count_errors_in_transaction(reply)
+    return _redirected(router, reply)
+
+
+def _admit_pipeline(connection: Connection, raw: bytes) -> tuple[list[Argv], int, bool]:
+    """Return the commands as they are to run, their number, and whether any writes. Raises RaftKVError."""
+    node, client, routing = connection.node, connection.client, connection.node.routing
+    bulk, placed = connection.parser.limits.bulk, node.machine.keyspace.placement.prefixes_in(client.db)
+    is_fast = allows_fast_path(node, client) and not routing.slow_path_only
+    found = scan(raw, bulk, client.socket_state.permit, routing.table) if is_fast else None
+    if found is not None and (packed := pack(raw, found[0], client.proto, placed)) is not None:
+        return [packed], found[0], found[1] == WRITE
+    sent, end = parse(raw, 0, len(raw), len(raw), bulk)
+    if not sent or end < len(raw) or any(argv[0].upper() not in routing.batchable for argv in sent):
+        raise CommandError("RAFT.PIPELINE takes data commands that do not block, in canonical RESP")
+    commands, writes = [], False
+    for item in map(resolve, sent):
+        if not isinstance(item, ResolvedCommand):
+            raise item
+        admit(node, client, item)
+        commands.append(item.authorized)
+        writes |= item.command.write
+    packed = pack(raw, len(sent), client.proto, placed)
+    return [packed] if packed else commands, len(sent), writes

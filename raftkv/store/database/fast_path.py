@@ -31,16 +31,25 @@ class Database(WritableDatabase):
 
     __slots__ = ()
 
-    def run(self, data: Buffer, at: int, max_commands: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
+    def run(
+        self,
+        data: Buffer,
+        at: int,
+        max_commands: int,
+        proto: int,
+        slot_states: bytearray | None = None,
+        *,
+        writes: bool,
+    ) -> tuple[int, int, int, bytes]:
         """Execute up to ``max_commands`` encoded commands from offset ``at`` with :func:`raftkv.fast.run`.
 
         Execution stops at the first command that the fast path cannot handle. Returns (next offset, commands executed,
-        nil replies, encoded replies).
+        nil replies, encoded replies). ``slot_states`` replaces those of the keyspace.
         """
         changed_keys: list[bytes] = []
-        parts = database_parts(self, changed_keys, None, writes, FAST_REPLY_BYTES_MAX)
+        parts = database_parts(self, changed_keys, slot_states, writes, FAST_REPLY_BYTES_MAX)
         at, done, grown, misses, replies = run(
-            data, at, max_commands, proto, *(parts or self._fast_path_args(changed_keys, writes=writes))
+            data, at, max_commands, proto, *(parts or self._fast_path_args(changed_keys, slot_states, writes=writes))
         )
         if grown or changed_keys:
             self._after_fast_path(grown, changed_keys)

@@ -100,6 +100,28 @@ def test_derived_keys_are_checked_against_the_users_permissions_and_logged_once(
         proxy.request("ACL", "DELUSER", "bo")
 
 
+@pytest.fixture
+def audited(proxy, keys):
+    """Each write to the first key is logged at the second."""
+    proxy.request(*library("audit", note=f"redis.call('RPUSH', '{keys[1]}', args[1])"))
+    proxy.request("HOOK.ADD", "audit", keys[0], "AFTER", "note")
+    yield
+    proxy.request("HOOK.DEL", "audit")
+    proxy.request("FUNCTION", "DELETE", "audit")
+
+
+@pytest.mark.usefixtures("audited")
+def test_a_hook_writes_to_another_shard_however_its_command_is_sent(db, keys):
+    queue, log = keys
+    assert db.rpush(queue, "a", "b", "c") == 3
+    for transaction in False, True:
+        assert db.pipeline(transaction=transaction).lpush(queue, "x").lpop(queue).execute() == [4, b"x"]
+    assert db.eval(CALL, 1, queue, "RPOP", queue) == b"c"
+    assert [*db.blpop([queue], 5)] == [queue.encode(), b"a"]
+    assert [*db.brpop([f"{log}absent", queue], 5)] == [queue.encode(), b"b"]
+    assert db.lrange(log, 0, -1) == b"RPUSH LPUSH LPOP LPUSH LPOP RPOP BLPOP BRPOP".split()
+
+
 def test_a_hook_that_refuses_only_a_guessed_write_refuses_nothing(proxy, keys):
     proxy.request(*library("hooked", **FUNCTIONS))
     try:

@@ -58,6 +58,8 @@ def test_commands_go_to_their_owner_and_replies_return_in_order(form, commands):
         assert count == len(parse_commands(data))
     # Commands are valid replies, so each can stand for its own.
     assert form.merge_replies(order, [data for _, data, _ in parts]) == encode_commands(argvs)
+    slots = b"".join(key_slot(name).to_bytes(2, "little") for _, name in commands)
+    assert form.describe_commands(encode_commands(argvs), len(argvs), TABLE) == (slots, {argv[0] for argv in argvs})
 
 
 @both
@@ -91,5 +93,6 @@ def test_both_forms_agree_on_damaged_input(data, other, count, parts):
         ("advance_replies", (data, 0, count)),
         ("merge_replies", (order, [data, other])),
         ("split_by_shard", (data, count, OWNERS, TABLE)),
+        ("describe_commands", (data, count, TABLE)),
     ):
         assert getattr(compiled, name)(*args) == getattr(plain_proxy, name)(*args), name

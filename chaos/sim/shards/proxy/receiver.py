@@ -13,7 +13,7 @@ from chaos.sim.shards.group import ShardNode
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast import split_replies
-from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
+from raftkv.machine.batch import IN_ORDER, OPEN, PLAIN, TXN, Group, SessionRequest
 from raftkv.machine.components import control_group
 from raftkv.machine.sessions import CLOSE, RENEW, SESSIONS, SessionError
 from raftkv.protocol.encoder import encode, encode_commands
@@ -146,5 +146,5 @@ class Receiver(Connection, asyncio.Protocol):
         if self._is_popping:
             self._block(commands[0], run, done)
         else:
-            kind, protos = (TXN, ()) if is_multi else (PLAIN, (2,))
+            kind, protos = (TXN, ()) if is_multi else (PLAIN, (2, IN_ORDER) if self._announced.in_order else (2,))
             self._forward(Group(kind, 0, len(logged), encode_commands(logged), (), run, protos), done)

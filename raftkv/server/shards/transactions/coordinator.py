@@ -31,6 +31,7 @@ from raftkv.errors import (
 )
 from raftkv.machine.alarms import any_takes_space
 from raftkv.machine.batch import WatchedKey
+from raftkv.machine.packed import is_packed, unpacked
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
@@ -64,6 +65,7 @@ from raftkv.server.shards.transactions.messages import (
     Submission,
     too_old,
 )
+from raftkv.server.shards.transactions.packed_plan import PackedPlan, check_can_wait
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS
 from raftkv.server.shards.transactions.replies import assemble, constant_layout
@@ -71,7 +73,7 @@ from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transactions.streaming import Pieces, Stored, batches_of
 from raftkv.server.shards.view import ClusterView
 from raftkv.util.callbacks import ignore
-from raftkv.versions import OPEN_ROUNDS, TRANSACTION_SUMS
+from raftkv.versions import OPEN_ROUNDS, PACKED_COMMANDS, TRANSACTION_SUMS
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
@@ -339,6 +341,13 @@ class TransactionCoordinator:
 
     def _plan(self, attempt: _Attempt) -> TransactionPlan:
         transaction, hints = attempt.transaction, attempt.hints
+        if is_packed(transaction.commands):
+            check_can_wait(self._replica.machine, attempt.began - attempt.timeouts.began)
+            versions = (self._view.cluster_version(shard.number) for shard in self._view.directory.live_shards)
+            if PACKED_COMMANDS.issuperset(versions) and not attempt.findings.has_left_slots:
+                redirects = {slot: self._owner(hints, slot) for slot in hints}
+                return PackedPlan(transaction, self._view, redirects, self._replica.machine)
+            transaction = transaction._replace(commands=unpacked(transaction.commands))
         owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
         home = watches[-1].shard if watches else self._replica.state.number or 0
         shards = [shard.number for shard in self._view.directory.live_shards]

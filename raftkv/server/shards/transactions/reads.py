@@ -8,22 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from raftkv.commands.registry import Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import RemoteDatabase
+from raftkv.machine.packed import is_packed, writes_in
 from raftkv.machine.shards.locks import Claim
-from raftkv.machine.shards.transaction_orders import Decide, Prepare, TransactionId
+from raftkv.machine.shards.transaction_orders import Decide, Part, Prepare, TransactionId
 from raftkv.machine.shards.transactions import REPLY_BYTES_MAX
+from raftkv.machine.transactions import run_packed
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.sizes import payload_bytes
 from raftkv.store.cold import is_cold
 from raftkv.store.slots import LOCKED, OWNED
 from raftkv.util.callbacks import ignore
 
+_PACKED_BYTES_MAX: Final = 1024 * 1024
+"""The replies to packed commands are encoded before their size is checked."""
 SizeCheck: TypeAlias = Callable[[int], None]
 """Is told the size of the replies before they are encoded, and may raise an error."""
 
@@ -33,13 +37,13 @@ def read_prepared(
 ) -> list[bytes] | None:
     """Return the replies that ``Commit`` would give."""
     prepared = machine.transactions.prepared.get(transaction)
-    if prepared is None or prepared.keys is None:
+    if prepared is None or (prepared.keys is None and not is_packed(prepared.order.part.commands)):
         return None
     context = machine.read_context(prepared.time_ms, rng)
     keyspace = context.keyspace
     later_ms, keyspace.now_ms = keyspace.now_ms, prepared.time_ms  # expiry leaves locked keys alone
     try:
-        return _run(machine, context, prepared.order, prepared.keys, check_size)
+        return _run(machine, context, prepared.order, prepared.keys or (), check_size)
     finally:
         keyspace.now_ms = later_ms
 
@@ -50,11 +54,13 @@ def read_last(
     """Return the replies that ``Decide`` would give. Call it after a read barrier, which gives ``now_ms``."""
     context, state = machine.read_context(now_ms, rng), machine.transactions
     keyspace, states = context.keyspace, context.keyspace.slot_states
-    if states is None or claim.keys is None or any(states[slot] not in (OWNED, LOCKED) for slot in claim.slots):
+    if claim.keys is None and not is_packed(order.part.commands):
+        return None
+    if states is None or any(states[slot] not in (OWNED, LOCKED) for slot in claim.slots):
         return None
     if state.locks.refuses(keyspace, claim) or has_ended(machine, order.id):
         return None
-    return _run(machine, context, order, claim.keys, check_size)
+    return _run(machine, context, order, claim.keys or (), check_size)
 
 
 def has_ended(machine: StateMachine, transaction: TransactionId) -> bool:
@@ -71,6 +77,8 @@ def _run(
     database = keyspace.databases[part.database]
     if isinstance(database, RemoteDatabase) or any(map(is_cold, map(database.stored, keys))):
         return None  # the log fetches cold values without blocking
+    if is_packed(part.commands):
+        return _run_packed(machine, context, part, check_size)
     if not all(command is not None and "readonly" in command.flags for command in map(data_command, part.commands)):
         return None
     memory = new_budget(context) if len(part.commands) > 1 else None
@@ -87,3 +95,18 @@ def _run(
     if keyspace.observed_expiry_ms > machine.stamp_ms:
         return None  # a reply may reveal an expiry only once the log implies it
     return [encode(reply, order.proto) for reply in replies]
+
+
+def _run_packed(machine: StateMachine, context: Context, part: Part, check_size: SizeCheck) -> list[bytes] | None:
+    runner, (packed,), context.db_index = machine.runner, part.commands, part.database
+    if writes_in(packed) or (machine.spills and machine.tier is not None):
+        return None
+    guard, runner.guard = runner.guard, None
+    try:
+        reply = run_packed(runner, context, packed, _PACKED_BYTES_MAX)
+    finally:
+        runner.guard = guard
+    if not isinstance(reply, bytes) or context.keyspace.observed_expiry_ms > machine.stamp_ms:
+        return None
+    check_size(len(reply))
+    return [bytes(reply)]

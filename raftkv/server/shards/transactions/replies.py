@@ -5,6 +5,7 @@ The recipe is a *layout*. It is stored with the decision, so that any node can a
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from typing import Final, TypeAlias
@@ -13,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from raftkv.errors import PartialError
-from raftkv.fast import advance_replies
+from raftkv.fast import advance_replies, merge_replies
 from raftkv.protocol.encoder import encode
 from raftkv.serialization import encode_msgpack
 
@@ -49,6 +50,7 @@ class Merged(Struct, array_like=True, omit_defaults=True, gc=False):
 Step: TypeAlias = bytes | Merged
 """The reply to one command: already encoded, or to be merged."""
 
+_COPIED_BYTES_MAX: Final = 256 * 1024
 _VIEW_BYTES: Final = 200
 """The size of a memoryview."""
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[bool, list[Step]])
@@ -84,7 +86,10 @@ def _merge(step: Merged, replies: Mapping[int, Sequence[bytes]]) -> bytes:
 
 
 def _in_key_order(arrays: list[bytes], order: list[int]) -> bytes:
-    """Copy each item only once, because the arrays may take much of the node's memory."""
+    """Copy the items of large arrays only once, because those may take much of the node's memory."""
+    if sum(map(len, arrays)) <= _COPIED_BYTES_MAX:
+        items = [data[data.index(b"\n") + 1 :] for data in arrays]
+        return b"*%d\r\n%b" % (len(order), merge_replies(struct.pack(f"{len(order)}H", *order), items) or b"")
     views, offsets = [memoryview(array) for array in arrays], [array.index(b"\n") + 1 for array in arrays]
     pieces: list[bytes | memoryview] = [b"*%d\r\n" % len(order)]
     for source in order:
