@@ -67,8 +67,8 @@ from raftkv.machine.expiry import Expiry
 from raftkv.machine.idempotency import RECEIPTS, IdempotencyCache, is_idempotent
 from raftkv.machine.lineage import LINEAGE, LineageState
 from raftkv.machine.memory import MEMORY, MemoryState
+from raftkv.machine.modes import EventualPlaceholder, make_eventual
 from raftkv.machine.modes import check as modes_of
-from raftkv.machine.modes import make_eventual
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.plugins import PLUGINS, Plugins
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
@@ -909,7 +909,8 @@ class StateMachine:
         self.blocked.restore(state.waiting)
         if self.blocked.listener is not None:
             self.blocked.listener.replaced()
-        self.eventual = make_eventual(keyspace, (), state.eventual)
+        known = [number for number in state.eventual if isinstance(keyspace.databases[number], EventualPlaceholder)]
+        self.eventual = make_eventual(keyspace, known, state.eventual)  # a rebuilt keyspace has them already
         self.on_modes()
         self.index, self.stamp_ms, self.cluster_version = state.index, state.stamp_ms, state.cluster_version
         self._digest = StateDigest(keyspace)

@@ -279,6 +279,16 @@ def test_the_leader_chooses_no_frozen_keys(frozen, policy):
 
 
 # ---------------------------------------------------------------- eventual databases
+def test_a_shard_with_an_eventual_database_takes_over_its_rebuilt_state():
+    live, rebuilt = ShardMachine(), ShardMachine()
+    for shard in (live, rebuilt):
+        shard.apply(modes_group([3]))
+        shard.order(orders.Enlist(0, DIRECTORY))
+    live.machine.discard()
+    live.machine.take_over(rebuilt.machine)
+    assert (live.machine.eventual, live.run("INCR a")) == ((3,), [1])
+
+
 def test_eventual_databases_stay_on_shard_0():
     source = ShardMachine()
     source.apply(modes_group([3]))
