@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.errors import BusyError
 from raftkv.machine.batch import IN_ORDER, OPEN, PLAIN, Group, SessionRequest
 from raftkv.machine.packed import pack
 from raftkv.machine.results import NOT_RUN
@@ -11,7 +12,8 @@ from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.shards import Transaction
 from raftkv.server.shards.tasks import Task
-from raftkv.store.slots import FROZEN, key_slot
+from raftkv.store.placement import Placement, PlacementRule
+from raftkv.store.slots import FROZEN, SLOTS, key_slot
 from tests.unit.server.shards.harness import World
 
 KEYS = [b"key%d" % at for at in range(20)]
@@ -58,6 +60,16 @@ def test_packed_commands_whose_replies_are_too_large_change_nothing(world, monke
     commands = [[b"SET", key, b"x" * 500, b"get"] for key in KEYS * 2]
     assert transact(world, commands).startswith(b"-EXECABORT")
     assert [group.keys() for group in world.groups] == [0, 0]
+
+
+def test_a_shard_finds_the_slots_of_packed_commands_under_its_own_rules(world):
+    """The coordinator has not heard of the rule, which takes the keys to its own shard."""
+    keys = [key for key in KEYS if world[0].state.map.owner(key_slot(key)) == 1]
+    slot = next(slot for slot in range(SLOTS) if world[0].state.map.owner(slot) == 0)
+    world[1].machine.keyspace.placement = Placement((PlacementRule(slot, (b"key",)),))
+    with pytest.raises(BusyError):
+        transact(world, [[b"INCR", key] for key in keys])
+    assert world[1].keys() == 0
 
 
 def test_an_ordered_pipeline_stops_at_a_refusal(world):
