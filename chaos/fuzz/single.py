@@ -66,6 +66,10 @@ class CheckedKeyspace:
     def discard_events(self) -> None:
         """There are no observers."""
 
+    def disown_pop(self, _session: bytes, _sequence: int, /) -> bool:
+        """There are no blocked clients."""
+        return True
+
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
         return Runner().put_back(context, database, undo)
 

@@ -366,6 +366,8 @@ class Policy:
                     blocking, is_retried_pop = request, len(chunk) == 1 and request.in_doubt
                     request.update_timeout(began, self._block_s_max(request, is_retried_pop=is_retried_pop))
                 block_s += request.block_s
+                if request.session is not None and not (request.in_doubt or request.atomic or request.has_left_slots):
+                    request.names_attempt = self.topology.takes_pop_attempts.get(shard.number, False)
             parts.append(request.encode())
             count += request.replies
         if check := began > nodes.check_at:
@@ -490,10 +492,10 @@ class Policy:
             shard.nodes.check_soon()
             request.start_anew_after(Failure.STORED_REFUSAL)
             request.whole_keyspace = True
-        elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.whole_keyspace and request.may_cross_slots:
+        elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.has_left_slots and request.may_cross_slots:
             budget.last_error = reply  # any session has stored this refusal too
             request.start_anew_after(Failure.STORED_REFUSAL)
-            request.whole_keyspace = True
+            request.whole_keyspace, request.has_left_slots, request.names_attempt = True, True, False
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
         elif code in _IN_DOUBT:
@@ -517,7 +519,7 @@ class Policy:
             if reply.code != "TRYAGAIN":
                 shard.nodes.forget_leader(address)
         elif self.topology.sharded:
-            if len(request.slots) <= 1:
+            if len(request.slots) <= 1 or (request.names_attempt and request.whole_keyspace):
                 request.known_slots = {target.slot}
             self.topology.redirected(shard, target.slot, target.address)
         elif target.address == address:  # only a shard redirects to itself

@@ -24,6 +24,8 @@ pack: Final[Callable[[Any], bytes]] = hiredis.pack_command  # its type stub acce
 _MULTI: Final = pack((b"MULTI",))
 _WHOLE_KEYSPACE: Final = pack((b"RAFT.KEYSPACE", b"ALL"))
 _STRICT: Final = pack((b"RAFT.KEYSPACE", b"STRICT"))
+_FIRST_ATTEMPT: Final = pack((b"RAFT.KEYSPACE", b"FIRST"))
+_RETRY: Final = pack((b"RAFT.KEYSPACE", b"RETRY"))
 _OWN_SHARD: Final = pack((b"RAFT.KEYSPACE", b"SHARD"))
 PACKED_STATUS: Final = pack(tuple(STATUS))
 
@@ -92,6 +94,10 @@ class Request(Delivery):
     """Whether it is otherwise sent after RAFT.KEYSPACE STRICT, so that a script cannot take one shard's keys for all."""
     joined: tuple[Request, Sequence[Request]] | None = None
     """The unfinished RAFT.PIPELINE that begins with this request, and all that it stands for."""
+    has_left_slots: bool = False
+    """Whether a shard has rolled it back, because a script or a hook needs other slots."""
+    names_attempt: bool = False
+    """Whether FIRST or RETRY takes the place of ALL, as it may for a blocking command in a session."""
     spans_shards: bool = False
     """Whether the command needs all shards, as DBSIZE does."""
     is_refused_by_one_shard: bool = False
@@ -207,8 +213,11 @@ class Request(Delivery):
             last = pack((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
         if self.atomic:
             last = b"".join([_MULTI, *map(pack, map(tuple, self.commands)), last])
-        if self.whole_keyspace or self.is_strict:
-            last = (_WHOLE_KEYSPACE if self.whole_keyspace else _STRICT) + last + _OWN_SHARD
+        if self.whole_keyspace:
+            mode = (_RETRY if self.in_doubt else _FIRST_ATTEMPT) if self.names_attempt else _WHOLE_KEYSPACE
+            last = mode + last + _OWN_SHARD
+        elif self.is_strict:
+            last = _STRICT + last + _OWN_SHARD
         return last + PACKED_STATUS if self.spans_shards and self.asks_status else last
 
 

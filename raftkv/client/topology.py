@@ -65,6 +65,8 @@ class Topology:
         self._incarnations: dict[int, bytes] = {}
         self._owners = array("H")
         self._shard_at: dict[str, int] = {}
+        self.takes_pop_attempts: dict[int, bool] = {}
+        """Whether each shard accepts RAFT.KEYSPACE FIRST and RETRY, as far as that is known."""
         self._stale = False
         self._informant: Shard | None = None
         self._refresh_at = 0.0
@@ -129,6 +131,7 @@ class Topology:
         """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
         if isinstance(status, dict) and b"shard" in status:
             self._shard_at[address], self.sharded = status[b"shard"], True
+            self.takes_pop_attempts[status[b"shard"]] = bool(status.get(b"pop_attempts"))
         shard = self.shard_at(address)
         if shard is not None:
             if self._monotonic() > self._refresh_at + MAP_AGE_S_MAX:

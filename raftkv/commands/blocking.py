@@ -14,10 +14,10 @@ from itertools import chain
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
-from raftkv.commands.args import INT64_MAX, format_float, parse_mpop, syntax_error
+from raftkv.commands.args import INT64_MAX, format_float, parse_int, parse_mpop, syntax_error
 from raftkv.commands.events import emits, list_move_events, multi_pop_events, no_events
 from raftkv.commands.key_finders import counted_keys_after_timeout
-from raftkv.commands.lists import is_left, move, pop_first
+from raftkv.commands.lists import is_left, lpos, move, pop_first
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.zsets.members import pop_first_scored, pop_from, zset_at
 from raftkv.errors import CommandError, LimitError
@@ -25,7 +25,8 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.rules import versioned
 from raftkv.store.keyspace import type_name
 
-_ADDITIONS: Final = frozenset({b"LPUSH", b"RPUSH", b"ZADD"})
+PUT_BACK: Final = b"RAFT.PUTBACK"
+_STEPS: Final = frozenset({b"LREM", b"LPUSH", b"RPUSH", b"ZADD"})
 
 
 @lru_cache(maxsize=256)  # consumers repeat a few timeouts, and parsing one costs more than the pop
@@ -306,13 +307,20 @@ def can_undo(ctx: Context, undo: Sequence[Argv]) -> bool:
     return source is None or type_name(source) == "list"
 
 
-def put_back_command(undo: list[Argv]) -> Argv:
-    """Return the RAFT.PUTBACK that runs the commands of :attr:`Blocking.undo`."""
-    return [b"RAFT.PUTBACK", *chain.from_iterable(undo)]
+def put_back_command(undo: list[Argv], pop: tuple[bytes, int] | None = None) -> Argv:
+    """Return the RAFT.PUTBACK that runs the commands of :attr:`Blocking.undo`. ``pop`` is the session request that took
+    the elements, if its shard may still put them back itself.
+    """
+    return [PUT_BACK, *([] if pop is None else [b"POP", pop[0], b"%d" % pop[1]]), *chain.from_iterable(undo)]
+
+
+def _names_pop(argv: Argv) -> bool:
+    return argv[1].upper() == b"POP" and len(argv) > 6
 
 
 def _undo_in(argv: Argv) -> list[Argv]:
-    return [argv[1:5], argv[5:]] if argv[1].upper() == b"LREM" and len(argv) > 7 else [argv[1:]]
+    words = argv[4:] if _names_pop(argv) else argv[1:]
+    return [words[:4], words[4:]] if words[0].upper() == b"LREM" and len(words) > 6 else [words]
 
 
 @command(
@@ -324,16 +332,21 @@ def _undo_in(argv: Argv) -> list[Argv]:
     version=11,
     key_finder=lambda argv: [step[1] for step in _undo_in(argv)],
     summary="Undo a blocking pop whose reply was not delivered, even if memory or a disk is full or a hook objects. Only "
-    "the proxy may send it. Reply 1 if the elements are back.",
+    "the proxy may send it. With POP, do nothing if the shard has already undone that request. Reply 1 if it has put "
+    "the elements back.",
     events=no_events,
-    syntax="<[LREM destination count element] <LPUSH | RPUSH> key element [element ...] | "
-    "ZADD key NX score member [score member ...]>",
+    syntax="[POP session sequence] <[LREM destination count element] <LPUSH | RPUSH> key element [element ...] | "
+    "LREM destination count element | ZADD key NX score member [score member ...]>",
     complexity="That of the commands",
 )
 def put_back(ctx: Context, argv: Argv) -> Reply:
     undo = _undo_in(argv)
-    if undo[-1][0].upper() not in _ADDITIONS:
+    if undo[-1][0].upper() not in _STEPS:
         raise syntax_error()
-    if ctx.follow_ups is None:
-        raise LimitError("RAFT.PUTBACK needs keys of one shard in a linearizable database")
+    if ctx.follow_ups is None:  # the coordinator of a move across shards asks whether both of its steps would succeed
+        if len(undo) == 1:
+            raise LimitError("RAFT.PUTBACK needs a linearizable database")
+        return int(can_undo(ctx, undo) and lpos(ctx, [b"LPOS", undo[0][1], undo[0][3]]) is not None)
+    if _names_pop(argv) and not ctx.follow_ups.disown_pop(argv[2], parse_int(argv[3])):
+        return 0
     return int(ctx.follow_ups.put_back(ctx, ctx.db_index, undo))

@@ -86,6 +86,11 @@ class FollowUps(Protocol):
         """Tell the observers that the running command has been rolled back."""
         ...
 
+    @property
+    def disown_pop(self) -> Callable[[bytes, int], bool]:
+        """Keeps the shard from undoing the pop with a session and a sequence number. Returns False if it already has."""
+        ...
+
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
         """Run the commands of :attr:`Blocking.undo`, which no limit or hook refuses. Return whether all had an effect."""
         ...

@@ -218,9 +218,11 @@ class HookGate:
             ctx.keyspace.on_rollback(_truncate, self._postponed, len(self._postponed))
             self._postponed += reactions
             reactions = []
-        if reactions or is_rewritten:  # observers must be told of the command that really ran
-            assert ctx.follow_ups is not None
-            if (refusal := ctx.follow_ups.follow_up(ctx, argv, partial(self._react, ctx, reactions))) is not None:
+        if reactions or is_rewritten:  # observers must be told of the command that really ran; a coordinator has none
+            react = partial(self._react, ctx, reactions)
+            if (
+                refusal := react() if ctx.follow_ups is None else ctx.follow_ups.follow_up(ctx, argv, react)
+            ) is not None:
                 raise refusal
         return reply
 

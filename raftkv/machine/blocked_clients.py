@@ -26,6 +26,9 @@ deliveries, with LEAVE or a later ASK. Putting an element back aborts the move.
 From cluster version 10, commands that need not wait run in batches (:mod:`raftkv.machine.pop_batches`). A batch has a client
 ID and a sequence number like one command, and is delivered or undone as a whole, apart from the rows that RECALL lists.
 
+From cluster version 11, a command with a ``lock`` does not wait. It is what remains of a pop with keys in several slots
+(:mod:`raftkv.server.proxy.first_key`). It ends the transaction of that name, and gets nil if that has already ended.
+
 Every replica keeps a reply until its origin confirms the delivery. Under ``maxmemory``, an origin with too many bytes of
 those has its commands *delayed*: instead of running or being served, they leave the queues. Unless they time out, they
 run, oldest first, as the origin confirms. The limit is per origin, so that an unreachable node delays only its own clients.
@@ -34,7 +37,7 @@ In a log entry this is a group of kind WAITING. Its first command is one of thes
 and TRY by the commands of its distinct rows:
 
 =====================================================  =================================================================
-``ASK origin client seq ms [session sequence acked]``  block for up to ``ms`` (0: indefinitely)
+``ASK origin client seq ms [session sequence acked]``  block for up to ``ms`` (0: indefinitely); a ``lock`` may follow
 ``TRY origin client seq proto size count [...]``       run a batch that has ``count`` times a row of ``size`` commands
 ``RECALL origin client seq [row ...]``                 undo these rows of a batch, and reply again; returns 0 if it is gone
 ``LEAVE origin client seq``                            the client has disconnected, and got the replies up to ``seq``
@@ -95,6 +98,8 @@ SHORT_COMMAND_BYTES: Final = 16 * 1024
 """A longer command waits only if all such commands, and the queues of all awaited keys, fit into its memory budget."""
 DELAYED: Final = -1
 FROM_REPLY: Final = b"FROM-REPLY"
+NO_LOCK: Final = b"-"
+"""The lock of a pop that needs none, because its key is its client's first."""
 _BIN32_BYTES_MIN: Final = 1 << 16
 
 
@@ -287,7 +292,7 @@ class BlockedClients:
         self.unconfirmed_bytes: dict[bytes, int] = {}
         self._delayed: dict[bytes, list[tuple[tuple[int, int], int]]] = {}
         """For each origin, a heap of its delayed commands as (since, client). It may hold stale items."""
-        runner.serve_blocked = None
+        runner.serve_blocked, runner.disown_pop = None, self._disown
 
     def __len__(self) -> int:
         """Return the number of clients that are blocked now."""
@@ -343,7 +348,9 @@ class BlockedClients:
             return  # otherwise it is still blocked, or this is a late copy of a finished command
         if known is not None:
             self._confirm(context, known)  # its client has moved on
-        run = _run_of(args)
+        run, lock = _run_of(args), lock_of(args)
+        guard = self._runner.guard
+        may_pop = lock == NO_LOCK or (lock is not None and guard is not None and guard.hand_over(context, lock))
         resolve = _blocking(argv).resolve
         if resolve is not None:
             argv = resolve(context, argv)
@@ -351,7 +358,11 @@ class BlockedClients:
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
         if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
-            if self.unconfirmed_bytes and self.room(origin) <= 0 and self._has_any_key(blocked):
+            has_room = not self.unconfirmed_bytes or self.room(origin) > 0
+            if lock is not None:
+                reply = self._run_for(context, blocked, argv) if may_pop and has_room else NIL_ARRAY
+                self._complete(blocked, reply, None if reply is NIL_ARRAY else argv)
+            elif not has_room and self._has_any_key(blocked):
                 self._set_delayed(blocked, is_delayed=True)
             else:
                 self._run_or_enqueue(context, blocked)
@@ -791,14 +802,20 @@ class BlockedClients:
                 self._replace_in_queues(others[0])
             else:
                 self._dequeue(blocked)
-        elif delivered:
-            for attempt in others:
-                self._count(attempt, -1)
-                attempt.run, attempt.undo = None, []
-                self._count(attempt, 1)
-            if others and blocked.run is not None:
-                del self._attempts[blocked.run.session, blocked.run.sequence]
+        elif delivered and others and blocked.run is not None:
+            self._disown(blocked.run.session, blocked.run.sequence)
         return blocked.reply is not None and not delivered and not others
+
+    def _disown(self, session: bytes, sequence: int) -> bool:
+        """Keep the attempts of a session request from putting its elements back. Return False if one already has."""
+        attempts = self._attempts.get((session, sequence))
+        if not attempts or attempts[0].reply is None:
+            return session not in self._sessions.by_id or self._sessions.has_reply(SessionRequest(session, sequence, 0))
+        for attempt in self._attempts.pop((session, sequence)):
+            self._count(attempt, -1)
+            attempt.run, attempt.undo = None, []
+            self._count(attempt, 1)
+        return True
 
     def _replace_in_queues(self, blocked: BlockedCommand) -> None:
         """Let ``blocked`` stand for its session request at the queue positions that another attempt has held."""
@@ -906,7 +923,12 @@ def _run_of(args: Argv) -> SessionRequest | None:
 
     ``args`` is ``client seq ms [session sequence acked]``. The optional fields let a retry be recognised.
     """
-    return SessionRequest(args[3], int(args[4]), int(args[5])) if len(args) > 3 else None
+    return SessionRequest(args[3], int(args[4]), int(args[5])) if len(args) > 4 else None
+
+
+def lock_of(args: Argv) -> bytes | None:
+    """Return the lock among the same arguments, if there is one."""
+    return args[-1] if len(args) % 3 else None
 
 
 def _sequences(args: Sequence[bytes]) -> dict[int, int]:
@@ -938,6 +960,7 @@ def block_group(
     database: int,
     argv: Argv,
     run: SessionRequest | None = None,
+    lock: bytes = b"",
 ) -> Group:
     """Build the log record that runs a blocking command for a client that is connected to the node ``origin``.
 
@@ -945,7 +968,8 @@ def block_group(
     """
     numbers = [b"%d" % number for number in (client, sequence, timeout_ms)]
     session = [] if run is None else [run.session, b"%d" % run.sequence, b"%d" % run.acknowledged]
-    return Group(WAITING, database, 2, encode_commands([[ASK, origin, *numbers, *session], argv]))
+    head = [ASK, origin, *numbers, *session, *([lock] if lock else [])]
+    return Group(WAITING, database, 2, encode_commands([head, argv]))
 
 
 def try_group(
@@ -1008,7 +1032,7 @@ def _control_group(name: bytes, origin: bytes, *args: int | bytes) -> Group:
     return Group(WAITING, 0, 1, encode_commands([argv]))
 
 
-_ARGUMENT_COUNTS: Final = {ASK: (5, 8), LEAVE: (4,), UNBLOCK: (5,)}
+_ARGUMENT_COUNTS: Final = {ASK: (5, 6, 8, 9), LEAVE: (4,), UNBLOCK: (5,)}
 """The valid argument counts of each command. GONE takes any even count and OVER any odd count."""
 _ARGUMENTS_MIN: Final = {TRY: 7, RECALL: 4}
 
@@ -1025,8 +1049,8 @@ def check(commands: Sequence[Argv]) -> None:
     if valid and name == TRY:
         valid = args[4] in {b"2", b"3"} and len(args) % 2 == 1
     elif valid and name == ASK:
-        valid = len(commands) == 2 and _blocks(commands[1]) and len(b"".join(args[5:6])) in {0, SESSION_ID_BYTES}
-        numbers = args[2:5] + args[6:]
+        valid = len(commands) == 2 and _blocks(commands[1]) and (len(args) < 8 or len(args[5]) == SESSION_ID_BYTES)
+        numbers = args[2:5] + args[6:8]
     elif valid:
         valid = len(commands) == 1 and (name != UNBLOCK or numbers.pop() in {b"TIMEOUT", b"ERROR"})
     if not (

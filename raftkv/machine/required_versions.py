@@ -31,7 +31,7 @@ from raftkv.machine.batch import (
     Group,
     commands_in,
 )
-from raftkv.machine.blocked_clients import RECALL, TRY
+from raftkv.machine.blocked_clients import ASK, RECALL, TRY, lock_of
 from raftkv.machine.catalog import CATALOG
 from raftkv.machine.components import V3_COMPONENTS
 from raftkv.machine.database_use import DATABASE_USE
@@ -111,6 +111,8 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
         needs = [*map(command_requirement, rest)]
         if head[0] in {TRY, RECALL}:
             needs.append(VersionRequirement(V10, "a batch of blocking commands"))
+        elif head[0] == ASK and lock_of(head[2:]) is not None:
+            needs.append(VersionRequirement(V11, "a blocking pop with keys in several slots"))
         return max(needs, default=VersionRequirement(version, "a blocking command"))
     if group.kind == ORDER:
         return _control_requirement(commands_in(group)[0])

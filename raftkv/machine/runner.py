@@ -136,6 +136,7 @@ class Runner:
         self.removal_observers: Sequence[Observer] = ()
         """The observers that are told only of expired and evicted keys, and so cost commands nothing."""
         self.authors = Authors()
+        self.disown_pop: Callable[[bytes, int], bool] = lambda _session, _sequence: True
         self.serve_blocked: Callable[[Context], None] | None = None
         """Serves the blocked clients that a command has made ready, before the next command. None if no client is
         blocked.

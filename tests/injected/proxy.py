@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sys
+import time
 from itertools import count
 from pathlib import Path
 
 from chaos.patches import inject
+from raftkv.commands import blocking
 from raftkv.server.connections.reply_writer import ReplyWriter
-from raftkv.server.proxy import sessions
+from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand, sessions
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.server.shards.transactions import turns
@@ -77,6 +81,77 @@ def hold_replies_with(word, path):
 
     inject(Upstream, "_collect", hold)
     inject(Upstream, "connection_lost", lose)
+
+
+def _hang(path):
+    Path(path).write_text("hung")
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def hang_before_passing_on(word, path):
+    """Write to the file ``path`` and stop the process, once it has a pop's reply that contains ``word``."""
+
+    def hanging(run):
+        async def run_and_hang(self):
+            if word.encode() in (reply := await run(self)):
+                _hang(path)
+            return reply
+
+        return run_and_hang
+
+    for kind in (BlockedCommand, BlockedAcrossSlots):
+        inject(kind, "run", hanging(kind.run))
+
+
+def hold_replies_across_slots(path):
+    """Keep the reply to a blocking command across slots while the file ``path`` exists, and write to the file."""
+    run, gate = BlockedAcrossSlots.run, Path(path)
+
+    def release(opened):
+        if gate.exists():
+            asyncio.get_running_loop().call_later(0.01, release, opened)
+        else:
+            opened.set()
+
+    def hold():
+        if gate.exists():
+            gate.write_text("held")
+        release(opened := asyncio.Event())
+        return opened.wait()
+
+    async def run_and_hold(self):
+        reply = await run(self)
+        await hold()
+        return reply
+
+    inject(BlockedAcrossSlots, "run", run_and_hold)
+
+
+def hang_in_put_back(path, is_done):
+    """Likewise, just before or just after the proxy has put an element back."""
+    repeat = BlockedCommand._repeat_until_run
+
+    async def hang(self, *arguments):
+        if is_done:
+            await repeat(self, *arguments)
+        _hang(path)
+
+    inject(BlockedCommand, "_repeat_until_run", hang)
+
+
+def hold_pops_of(word, path):
+    """Stall the apply that pops ``word`` from a list while the file ``path`` exists, and write to the file."""
+    pop, gate = blocking.pop_first, Path(path)
+
+    def pop_and_stall(*arguments, **options):
+        found = pop(*arguments, **options)
+        if found is not None and word.encode() in found[1] and gate.exists():
+            gate.write_text("held")
+            while gate.exists():
+                time.sleep(0.01)
+        return found
+
+    inject(blocking, "pop_first", pop_and_stall)
 
 
 def lose_receipts():

@@ -47,7 +47,7 @@ class Connection:
     """
 
     redirects = True
-    recipient = Recipient.CLIENT
+    recipient, lock = Recipient.CLIENT, b""
 
     def __init__(self, node: ShardNode, lag: int) -> None:
         self.node = node
@@ -158,7 +158,7 @@ class Connection:
         if not self._is_closed:
             self._has_blocked = True
             request = BlockedRequest(argv, self.database, round(1000 * float(argv[-1])), done, lambda: None, run)
-            request.recipient = self.recipient
+            request.recipient, request.lock = self.recipient, self.lock
             self.node.call(self.node.server.blocked_clients.block, self._id, request)
 
     def _log(self, group: Group, reply: _Reply) -> None:

@@ -199,6 +199,17 @@ def _deliverable_at_ms(argv: Argv, stream: Stream) -> int | None:
     return None if oldest is None else oldest.claimable_at_ms(options.claim_ms)
 
 
+def idle_since_ms(ctx: Context, argv: Argv) -> int | None:
+    """If an XREADGROUP of one stream would do nothing but renew its consumer's last-seen time, return that time."""
+    options = _parse(argv, grouped=True)
+    stream = ctx.db.peek(options.keys[0])
+    group = stream.groups.get(options.group or b"") if isinstance(stream, Stream) else None
+    if group is None or options.ids != [b">"] or (consumer := group.consumers.get(options.consumer)) is None:
+        return None
+    at_ms = _deliverable_at_ms(argv, stream)
+    return consumer.seen_ms if at_ms is None or at_ms > ctx.now_ms else None
+
+
 def _no_undo(_argv: Argv, _reply: Reply) -> list[Argv]:
     """Return no commands: a blocking stream read needs no undoing if its reply never reaches the client.
 

@@ -5,6 +5,9 @@ scripts kept to their declared keys. The last shard stayed a shard, and analytic
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Final
+
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import BusyError, RaftKVError
@@ -18,14 +21,20 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.catalog import control
 from raftkv.server.client_state import PendingRequest
-from raftkv.server.commands import shards, slots
+from raftkv.server.commands import raft, shards, slots
 from raftkv.server.connections import across_slots
-from raftkv.server.proxy import blocking
+from raftkv.server.proxy import BlockedAcrossSlots, blocking
 from raftkv.server.shards import coordinator
 from raftkv.server.shards.transactions import probes
 from raftkv.server.writes import screening
 from raftkv.server.writes.screening import RETURNING_WRITES, without_refused
 from raftkv.store.database.loads import too_much_cold_data
+from raftkv.store.slots import key_slot
+
+_MOVE_BACK: Final = b"""if redis.call('LPOS', KEYS[1], ARGV[3]) then
+  redis.call(ARGV[1], KEYS[2], ARGV[3])
+  redis.call('LREM', KEYS[1], ARGV[2], ARGV[3])
+end"""
 
 
 @replaces(
@@ -35,9 +44,28 @@ from raftkv.store.database.loads import too_much_cold_data
     coordinator.can_unshard,
     shards.can_report_spans,
     slots.orders_pipelines,
+    raft._takes_pop_attempts,
 )
 def _not_yet(_version: int) -> bool:
     return False
+
+
+@replaces(blocking.BlockedCommand._put_back)
+async def _push_back(command: blocking.BlockedCommand, undo: list[Argv], _version: int) -> None:
+    """Send the plain commands, which a shard checks like any write."""
+    command.give_receipt()
+    for step in undo:
+        if not await command._repeat_until_run(step, key_slot(step[1])):
+            break
+
+
+@replaces(BlockedAcrossSlots._move_back)
+async def _move_back_by_script(command: BlockedAcrossSlots, undo: list[Argv], _version: int) -> None:
+    """If this fails, the element stays in its destination, as in Redis."""
+    if command._router.node.machine.keyspace.write_gate is None:  # a hook could change the script's element
+        (_, destination, count, element), (push, source, _) = undo
+        with suppress(RaftKVError):
+            await command._attempt([b"EVAL", _MOVE_BACK, b"2", destination, source, push, count, element])
 
 
 @replaces(probes.EmptyKeys._answer)

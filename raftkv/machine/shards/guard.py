@@ -12,6 +12,7 @@ from typing import Protocol
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
+from raftkv.commands.blocking import PUT_BACK
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
@@ -64,6 +65,7 @@ class LockHolders(Protocol):
 
     def uses(self, slots: range) -> bool: ...
     def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool: ...
+    def hand_over(self, context: Context, lock: bytes) -> bool: ...
 
 
 class SlotGuard:
@@ -78,7 +80,7 @@ class SlotGuard:
         self._single_key = single_key_commands()
         self.thaw = thaw
         """Aborts the move that has frozen the given slot, if any, for a write that can neither wait nor be refused."""
-        self.defer_put_back = holders.defer_put_back
+        self.defer_put_back, self.hand_over = holders.defer_put_back, holders.hand_over
         self._locks = holders.locks
 
     def check(self, context: Context, argv: Argv) -> None:
@@ -89,7 +91,10 @@ class SlotGuard:
         elif name in SCRIPTS and count > 3 and argv[2] == b"1":
             key = argv[3]
         else:
-            self._check_slots(context, _checked_slots(context, argv), (argv,))
+            slots = _checked_slots(context, argv)
+            # A move waits for the element that this command puts back, and a lock keeps it for later.
+            if name != PUT_BACK or any(self._states[slot] == FOREIGN for slot in slots):
+                self._check_slots(context, slots, (argv,))
             return
         if self._states[context.keyspace.placement[context.db_index](key)] != OWNED or context.db_index in self._remote:
             self._check_slots(context, _checked_slots(context, argv), (argv,))

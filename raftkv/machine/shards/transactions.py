@@ -181,6 +181,16 @@ class TransactionState:
             first.put_backs.append((database, [*undo]))
         return first is not None
 
+    def hand_over(self, context: Context, lock: bytes) -> bool:
+        """Abort the transaction that holds the keys for a blocking pop. Return False unless this shard is its decider,
+        and it has not ended.
+        """
+        own = (name for name, item in self.prepared.items() if item.order.decider == self._host.shards.number)
+        found = next((transaction for transaction in own if str(transaction).encode() == lock), None)
+        if found is not None:
+            self._abort(context, found)
+        return found is not None
+
     # ------------------------------------------------------------ orders
     @versioned
     def _can_take_part(self, _context: Context) -> bool:

@@ -72,6 +72,8 @@ class BlockedRequest:
     on_late: Callable[[], None] | None = None
     """Called if there is no reply after LATE_S."""
     recipient: Recipient = Recipient.CLIENT
+    lock: bytes = b""
+    """The transaction that holds the keys for the command, which then does not wait."""
     deadline: float = math.inf
     logged_at: float = math.inf
     """The index of the first log entry that is known to hold the command."""
@@ -292,9 +294,8 @@ class BlockedClients:
             group = request.group(self.origin, slot.number, slot.sequence, maybe_logged=slot.maybe_logged)
         else:
             left_ms = max(1, math.ceil(1000 * (request.deadline - self._monotonic()))) if request.timeout_ms else 0
-            group = block_group(
-                self.origin, slot.number, slot.sequence, left_ms, request.database, request.argv, request.run
-            )
+            command = request.database, request.argv, request.run, request.lock
+            group = block_group(self.origin, slot.number, slot.sequence, left_ms, *command)
         self._submit_group(group, partial(self._submitted, slot, request))
 
     def _submitted(

@@ -157,6 +157,8 @@ class Client:
     """Set by RAFT.KEYSPACE STRICT."""
     whole_keyspace: bool = False
     """Whether the client has sent RAFT.KEYSPACE ALL on the client port."""
+    is_first_attempt: bool | None = None
+    """Whether it has sent FIRST or RETRY in place of ALL, and which."""
     readonly: bool = False
     """READONLY was sent by a cluster client."""
     asking: bool = False

@@ -13,8 +13,10 @@ from raftkv import fast
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.routing import Route, Routing
 from raftkv.errors import CommandError
+from raftkv.machine.shards.state import ShardState
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.tokens import format_token
+from raftkv.rules import versioned
 from raftkv.server.client_state import completed
 from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.commands.common import text
@@ -46,8 +48,20 @@ def raft_status(context: ServerContext, argv: Argv) -> Reply:
     if unknown is not None:
         raise CommandError(f"unknown field '{unknown.decode('utf-8', 'replace')[:64]}'")
     if b"client_addresses" in wanted and b"shard" in fields:  # or a client would take these for all the nodes
-        wanted = [*wanted, b"shard", b"sharded_cluster", b"incarnation"]
+        wanted = [*wanted, b"shard", b"sharded_cluster", b"incarnation", b"pop_attempts"]
     return {name: fields[name] for name in wanted} if wanted else fields
+
+
+@versioned
+def _takes_pop_attempts(_version: int) -> bool:
+    """Return whether a client may send RAFT.KEYSPACE FIRST and RETRY."""
+    return True
+
+
+def _shard_fields(shards: ShardState, version: int) -> dict[bytes, Reply]:
+    """They stay if the cluster is unsharded again: clients refuse a node that has lost them, and keep their locks' counters."""
+    identity: dict[bytes, Reply] = {b"shard": shards.directory_number, b"sharded_cluster": shards.directory.id.encode()}
+    return identity | {b"pop_attempts": int(shards.number is not None and _takes_pop_attempts(version))}
 
 
 def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
@@ -60,8 +74,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     return {
         b"node": status.node_id.encode(),
         b"cluster": status.cluster_id.encode(),
-        # Also if unsharded again: clients refuse a node that has lost these, and their locks keep the same counters.
-        **({} if number is None else {b"shard": number, b"sharded_cluster": shards.directory.id.encode()}),
+        **({} if number is None else _shard_fields(shards, node.machine.cluster_version)),
         b"role": role.encode(),
         b"leader": node.client_address(leader).encode() if leader else b"",
         b"leader_id": leader.encode(),

@@ -60,16 +60,18 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
     group="raft",
     since="raftkv 0.2.0",
     scope="server",
-    syntax="<ALL | SHARD | STRICT>",
+    syntax="<ALL | SHARD | STRICT | FIRST | RETRY>",
     summary="With ALL, run this connection's commands and transactions on the keys of all shards, as the proxy port "
     "does. SHARD returns to the rules of Redis Cluster. STRICT does too, but rolls back a script that would take one "
-    "shard's keys for all keys.",
+    "shard's keys for all keys. FIRST and RETRY are like ALL, and say whether a blocking command in a session is sent "
+    "for the first time; a pop may then be redirected to the shard of any of its keys.",
 )
 def raft_keyspace(context: ServerContext, argv: Argv) -> Reply:
-    if (mode := argv[1].upper()) not in {b"ALL", b"SHARD", b"STRICT"}:
+    if (mode := argv[1].upper()) not in {b"ALL", b"SHARD", b"STRICT", b"FIRST", b"RETRY"}:
         raise syntax_error()
-    context.client.whole_keyspace = mode == b"ALL" and not context.client.standalone
+    context.client.whole_keyspace = mode not in {b"SHARD", b"STRICT"} and not context.client.standalone
     context.client.strict_scripts = mode == b"STRICT"
+    context.client.is_first_attempt = {b"FIRST": True, b"RETRY": False}.get(mode)
     return OK
 
 

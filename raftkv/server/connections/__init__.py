@@ -13,7 +13,7 @@ from raftkv.server.connections.admission import admit, allows_fast_path, authori
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, close_if_disconnected, has_hung_up, run_blocking
 from raftkv.server.connections.cached_reads import Tracker
-from raftkv.server.connections.connection import Connection, Resolution
+from raftkv.server.connections.connection import PENDING, Connection, Resolution
 from raftkv.server.connections.dispatcher import Dispatcher, Special
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener
@@ -29,6 +29,7 @@ from raftkv.server.connections.transactions import exec_
 
 __all__ = [
     "NO_KIND",
+    "PENDING",
     "SUSPENDED",
     "BatchReader",
     "ClientListener",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 
 from raftkv.errors import CommandError, RaftKVError
@@ -37,10 +38,12 @@ def run_blocking(
     timeout_ms: int,
     run: SessionRequest | None = None,
     give_up_at: float = math.inf,
+    on_reply: Callable[[Reply, bool], Reply] | None = None,
 ) -> None:
     """Run a blocking command, and suspend the connection until the command has been replied to.
 
     A command with a timeout that locks keep refusing ends with TRYAGAIN at ``give_up_at``, which its first refusal sets.
+    ``on_reply`` gets the reply or the error and whether it is nil, and returns what to send.
     """
     client, node, argv = connection.client, connection.node, resolved.argv
     connection.suspend()
@@ -66,6 +69,8 @@ def run_blocking(
             may_batch = recipient is Recipient.CLIENT and not request.has_waited  # a batch has no receipts
             connection.pops_at_once = may_batch and node.machine.cluster_version in POP_BATCHES
             value = error if reply is None else _reply(reply[client.proto - 2])
+            if on_reply is not None:
+                value = on_reply(value, reply is not None and reply[1].startswith(b"_"))
             if (slot := node.redirector.refused_slot(value)) is not None:
                 take_turn = None if turns is None else partial(turns.take, resender=client.address)
                 deadline = node.redirector.deadline()
@@ -106,7 +111,9 @@ def run_blocking(
             connection.close()
 
     client.on_close(node.blocked_clients, lambda closed: node.blocked_clients.release(closed.id))
-    request = BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run, on_late, recipient)
+    request = BlockedRequest(
+        argv, client.db, timeout_ms, done, on_blocked, run, on_late, recipient, connection.pop_lock
+    )
     node.blocked_clients.block(client.id, request)
 
 

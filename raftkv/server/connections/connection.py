@@ -103,6 +103,7 @@ class Connection(asyncio.Protocol):
         "node",
         "output",
         "parser",
+        "pop_lock",
         "pop_recipient",
         "pops_at_once",
         "reader",
@@ -169,7 +170,7 @@ class Connection(asyncio.Protocol):
         """Whether the proxy serves this client's CLIENT TRACKING, in place of the node's own table."""
         self.cached_reads: CachedReads | None = None
         """The commands of a tracking client's EXEC or blocking command in flight."""
-        self.pop_recipient = Recipient.CLIENT
+        self.pop_recipient, self.pop_lock = Recipient.CLIENT, b""
         self.pops_at_once = False
         """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
         self.tried_since: float | None = None

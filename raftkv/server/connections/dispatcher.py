@@ -505,6 +505,8 @@ class Dispatcher:
         except Exception as error:  # noqa: BLE001 -- ends this connection only
             value = self.connection.command_failed(error)
         self.connection.task = None
+        if value is PENDING:
+            return
         if resolved.command.name == "MIGRATE" and (slot := slot_of_result(value)) is not None:  # it had no effect
             self._follow_slot(resolved, slot)
             return

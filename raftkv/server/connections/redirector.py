@@ -142,9 +142,10 @@ class Redirector(Component):
             return None if isinstance(verdict, MovedError) else verdict
         if isinstance(verdict, BusyError) and not connection.redirects:
             return verdict
-        return verdict if isinstance(verdict, MovedError | SlotError) else self._moved(connection, slot)
+        return verdict if isinstance(verdict, MovedError | SlotError) else self.moved(connection, slot)
 
-    def _moved(self, connection: Redirected, slot: int, commands: Sequence[Argv] = ()) -> RaftKVError:
+    def moved(self, connection: Redirected, slot: int, commands: Sequence[Argv] = ()) -> RaftKVError:
+        """Return the redirect to the owner of a slot, which may be this shard."""
         shard, placement = self._owners.owner(slot), self._machine.keyspace.placement
         if connection.redirects and slot in placement.slots:  # a cluster client looks up the key's own hash slot again
             keys = (key for argv in commands for key in keys_of(argv) if placement[connection.database](key) == slot)
@@ -204,7 +205,7 @@ class Redirector(Component):
 
     def _verdict(self, wait: _Wait, slot: int, now: float) -> RaftKVError | None:
         if self._is_settled(wait, slot) and not self._seems_owned(slot):
-            return self._moved(wait.connection, slot, wait.commands)
+            return self.moved(wait.connection, slot, wait.commands)
         if self._shards.directory_number is None and wait.is_current:
             return SlotError(slot)  # a script's reply, which a session stored before version 7
         if now >= wait.deadline:

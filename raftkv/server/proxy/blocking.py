@@ -7,7 +7,7 @@ A pop is a session request. If it is resent after a failover, it gets the elemen
 Putting an element back is a session request too, which is repeated until it has run.
 
 The shard answers for an element until the proxy gives its receipt (:mod:`raftkv.server.proxy.receipts`). So nothing may
-suspend between that receipt and the reply to the client.
+suspend between that receipt and the reply to the client, and an element that the proxy puts back gets one only afterwards.
 """
 
 from __future__ import annotations
@@ -18,16 +18,21 @@ from typing import Final
 
 from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
+from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.required_versions import command_requirement
+from raftkv.machine.shards.transaction_orders import KEEP_MS
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.rules import versioned
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
+from raftkv.server.connections import transact
 from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
 from raftkv.server.proxy.exchange import Exchange, Outcome
 from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in
+from raftkv.versions import V10
 
+OUTCOME_S: Final = KEEP_MS / 1000
+"""A pop that may have committed is not given up while the shards remember it, since its element would be lost."""
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
 PUT_BACK_S: Final = 0.1
@@ -42,12 +47,13 @@ class BlockedCommand:
 
     def __init__(self, router: Router, sender: Sender, resolved: ResolvedCommand, timeout_ms: int) -> None:
         self._router, self._sender, self._resolved = router, sender, resolved
-        self._slot = first_slot(resolved.command, resolved.argv, router.placement[sender.context.db])
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout_ms / 1000 if timeout_ms else None
         self._exchange: Exchange | None = None
+        self._answered: Exchange | None = None
+        """The exchange that has brought the reply, until its receipt."""
         self._timer: asyncio.TimerHandle | None = None
-        self._is_ending = False
+        self._is_ending = self._is_abandoned = False
         self._has_unblocked = False
         """Whether the shard was asked to unblock the current attempt."""
         self._unblock_after_s = UNBLOCK_S
@@ -64,20 +70,39 @@ class BlockedCommand:
 
     def abandon(self) -> None:
         """Unblock the command of a client that will get no element. The caller must :meth:`undo` the reply."""
+        self._is_abandoned = True
         self._sender = self._sender.but(unrestricted=True)  # the client may be gone because its user is
         if self._exchange is not None:
-            self._exchange.sender = self._sender
+            self._exchange.sender = self._exchange.sender.but(unrestricted=True)
         self.unblock()
 
     async def run(self) -> bytes:
-        """Return the encoded reply. The command follows its slot through any number of moves."""
-        router, db = self._router, self._sender.context.db
+        """Return the encoded reply. The caller must then call :meth:`give_receipt` or :meth:`undo`."""
         try:
-            argv, shard, is_resent = await self._pin_last_ids(), router.owner(db, self._slot), False
+            argv = await self._pin_last_ids()
+            while needs_other_slots(reply := await self._run_in_slot(argv)):  # because of a hook
+                if (reply := await self._attempt(argv)) not in NILS or self._is_over:
+                    break
+        except RaftKVError as error:
+            return encode(error, 2)
+        return reply
+
+    async def _attempt(self, argv: Argv) -> bytes:
+        """Run the command as a transaction, which does not wait."""
+        user, context = self._sender.user, self._sender.context
+        extra_s = OUTCOME_S if self._resolved.command.write else 0
+        return await transact(self._router.node, user, context.db, context.proto, [argv], outcome_timeout_s=extra_s)
+
+    async def _run_in_slot(self, argv: Argv, lock: bytes = b"") -> bytes:
+        """Follow the command's slot through any number of moves. Raises RaftKVError."""
+        router, is_resent = self._router, False
+        db = self._sender.context.db
+        shard = router.owner(db, first_slot(self._resolved.command, argv, router.placement[db]))
+        try:
             attempts = router.attempts()
             while True:
                 began, asked = self._loop.time(), shard
-                reply, is_resent = await self._wait_at(shard, argv, is_resent=is_resent), True
+                reply, is_resent = await self._wait_at(shard, argv, lock, is_resent=is_resent), True
                 if reply is not None:
                     if (slot := router.moved_slot(reply)) is None:
                         return reply
@@ -89,20 +114,15 @@ class BlockedCommand:
                     attempts = router.attempts()
                 elif not await attempts.again():
                     raise BusyError(STILL_MOVING)
-        except RaftKVError as error:
-            return encode(error, 2)
         finally:
             self._exchange = None  # it holds the reply and refers back to this object, and a node rarely runs the GC
 
-    async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes | None:
+    async def _wait_at(self, shard: int, argv: Argv, lock: bytes, *, is_resent: bool) -> bytes | None:
         """Return the shard's reply, or None if the command had no effect and must be sent again."""
         writes = self._resolved.command.write
-        exchange = self._exchange = self._router.new_exchange(
-            shard, self._sender, encode_command(argv), 1, writes=writes
-        )
+        sender = self._sender.but(receipts=writes and self._takes_receipts(shard), lock=lock)
+        exchange = self._exchange = self._router.new_exchange(shard, sender, encode_command(argv), 1, writes=writes)
         exchange.is_patient, exchange.is_final = True, self._is_final
-        version = self._router.node.shards.control.view.cluster_version(shard)
-        exchange.gives_receipt = writes and version > 0 and _takes_receipts(version)
         exchange.on_sent = partial(self._start_timer, is_resent=is_resent)
         await exchange.attempt()
         if exchange.outcome is None:
@@ -110,13 +130,16 @@ class BlockedCommand:
             if not await self._resend(exchange):
                 return encode(NIL_ARRAY, self._sender.context.proto)
         self._stop_timer()
-        reply, error = await exchange.run()
-        exchange.give_receipt()
+        (reply, error), self._answered = await exchange.run(), exchange
         if error is not None:
             raise error
         # The session also keeps the nil of an attempt that the shard withdrew.
         is_stale = exchange.in_doubt and reply in NILS and not self._is_over
         return None if is_stale or reply == WITHDRAWN else reply
+
+    def _takes_receipts(self, shard: int) -> bool:
+        version = self._router.node.shards.control.view.cluster_version(shard)
+        return version > 0 and _takes_receipts(version)
 
     async def _resend(self, exchange: Exchange) -> bool:
         """Continue an exchange whose first attempt failed. Return False if no leader has confirmed the timeout in time.
@@ -144,8 +167,9 @@ class BlockedCommand:
 
     async def _undo_late(self, exchange: Exchange, rest: asyncio.Task[Outcome]) -> None:
         reply, error = await rest
-        exchange.give_receipt()
-        await self.undo(reply if error is None else encode(error, 2))
+        late = BlockedCommand(self._router, self._sender, self._resolved, 0)  # this one's caller may yet give a receipt
+        late._answered = exchange
+        await late.undo(reply if error is None else encode(error, 2))
 
     @property
     def _is_over(self) -> bool:
@@ -185,15 +209,23 @@ class BlockedCommand:
     def _slot_of(self, key: bytes) -> int:
         return self._router.placement[self._sender.context.db](key)
 
+    def give_receipt(self) -> None:
+        """Take over the elements in the reply, which must go to the client at once."""
+        exchange, self._answered = self._answered, None
+        if exchange is not None:
+            exchange.give_receipt()
+
     async def undo(self, reply: bytes) -> None:
         """Put back what a reply holds that could not be delivered."""
         command, argv = self._resolved.command, self._resolved.argv
         if command.blocking is None or not command.write:
             return
+        view = self._router.node.shards.control.view
+        version = min(view.cluster_version(shard.number) or V10 for shard in view.shards())
         try:
             is_empty = reply in NILS or (reply.startswith(b"-") and not reply.startswith(_UNKNOWN))
             if not is_empty and (undo := command.blocking.undo(argv, decode(reply))):
-                await self._put_back(undo)
+                await self._put_back(undo, version)
         except RaftKVError as error:
             self._router.node.log.warning(
                 "the proxy may have lost an element that it popped for a client that no longer waited",
@@ -201,15 +233,14 @@ class BlockedCommand:
                 client=self._sender.context.address,
                 cause=str(error),
             )
+        self.give_receipt()
 
-    async def _put_back(self, undo: list[Argv]) -> None:
-        """During an upgrade, send the plain commands, which a shard checks like any write."""
-        argv, view = put_back_command(undo), self._router.node.shards.control.view
-        needed = command_requirement(argv).version
-        is_supported = all(view.cluster_version(shard.number) >= needed for shard in view.shards())
-        for step, key in [(argv, undo[0][1])] if is_supported else [(step, step[1]) for step in undo]:
-            if not await self._repeat_until_run(step, self._slot_of(key)):
-                break
+    @versioned
+    async def _put_back(self, undo: list[Argv], _version: int) -> None:
+        """The command names the pop, so that the element returns only once if this process exits meanwhile."""
+        if (pop := None if self._answered is None else self._answered.unreceipted_request) is None:
+            self.give_receipt()
+        await self._repeat_until_run(put_back_command(undo, pop), self._slot_of(undo[0][1]))
 
     async def _repeat_until_run(self, argv: Argv, slot: int) -> object:
         """Return the reply to a write of the proxy's own. Raises an error that waiting does not cure."""

@@ -1,41 +1,40 @@
 """Blocking commands with keys in several slots.
 
-No shard can queue such a command in its log, because two shards would then serve it at once. So it runs as a transaction,
-which does not wait, and only once its keys seem to have data. Until then, the proxy waits on all its shards without
-consuming. A nil needs an instant at which all keys were empty, which a probe finds without locks.
+No shard can queue such a command in its log, because two shards would then serve it at once. So the proxy waits on all
+its shards without consuming, and runs the command, which then does not wait, once its keys seem to have data. A pop runs
+on one key (:mod:`.first_key`), and a move or a read of streams as a transaction. A nil needs an instant at which all keys
+were empty, which a probe finds without locks.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
+from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
+from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.machine.shards.transaction_orders import KEEP_MS
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
-from raftkv.server.connections import caller_of, transact
+from raftkv.rules import versioned
+from raftkv.server.connections import caller_of
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
-from raftkv.server.proxy.router import keys_in
+from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, is_plain_pop, lock_for_pop
+from raftkv.server.proxy.router import STILL_MOVING, decode, keys_in
+from raftkv.server.shards import Finding
 
 RETRY_S: Final = 0.1
 PROBE_S: Final = 0.02
 CONTENDED_S: Final = 1.0
 """After its timeout, a command probes keys that keep changing for this long, and then locks them."""
-OUTCOME_S: Final = KEEP_MS / 1000
-"""A pop that may have committed is not given up while the shards remember it, since its element would be lost."""
-_MOVE_BACK: Final = b"""if redis.call('LPOS', KEYS[1], ARGV[3]) then
-  redis.call(ARGV[1], KEYS[2], ARGV[3])
-  redis.call('LREM', KEYS[1], ARGV[2], ARGV[3])
-end"""
+_NOT_NOW: Final = tuple(b"-%b " % error.code.encode() for error in (BusyError, NoLeaderError))
 
 
 class BlockedAcrossSlots(BlockedCommand):
-    """A blocking command that runs through the transaction coordinator."""
+    """A blocking command that waits on the proxy's node."""
 
     _waiting: asyncio.Future[bool] | None = None
 
@@ -79,39 +78,70 @@ class BlockedAcrossSlots(BlockedCommand):
             if found.is_empty:
                 return encode(NIL_ARRAY, sender.context.proto)
             if found.must_run or found.elements > node.shards.control.waiters.popping.get(self._keys, 0):
-                return await self._take(argv)
+                return await self._take(argv, found)
             if not self._is_over:
                 return None
             if self._loop.time() >= contended_until:
-                return await self._take(argv)
+                return await self._take(argv, found)
             await asyncio.sleep(PROBE_S)
 
     @cached_property
     def _keys(self) -> tuple[int, frozenset[bytes]]:
         return self._sender.context.db, frozenset(keys_in(self._resolved.command, self._resolved.argv))
 
-    async def _take(self, argv: Argv) -> bytes:
+    async def _take(self, argv: Argv, found: Finding | None = None) -> bytes:
         popping = self._router.node.shards.control.waiters.popping
         popping[self._keys] = popping.get(self._keys, 0) + 1
         try:
+            is_pop = is_plain_pop(self._resolved.command, argv) and all(
+                map(self._takes_receipts, self._router.shards())
+            )
+            if is_pop and not needs_other_slots(reply := await self._pop(argv, found)):  # as a hook may
+                return reply
             return await self._attempt(argv)
         finally:
             if others := popping.pop(self._keys) - 1:
                 popping[self._keys] = others
 
-    async def _attempt(self, argv: Argv) -> bytes:
-        user, context = self._sender.user, self._sender.context
-        extra_s = OUTCOME_S if self._resolved.command.write else 0
-        return await transact(self._router.node, user, context.db, context.proto, [argv], outcome_timeout_s=extra_s)
+    async def _pop(self, argv: Argv, found: Finding | None) -> bytes:
+        """Pop from the first key that exists, and look again whenever another client is faster."""
+        node, user, context = self._router.node, self._sender.user, self._sender.context
+        blocking, nil = self._resolved.command.blocking, encode(NIL_ARRAY, context.proto)
+        assert blocking is not None
+        keys = blocking.keys(argv)
+        async for _ in self._router.attempts():
+            key, found, reply = await find_first_key(node, user, context.db, argv, found), None, nil
+            if key is None:
+                return nil
+            if (lock := await lock_for_pop(node, user, context.db, keys, key)) is not NOT_LOCKED:
+                try:
+                    reply = await self._run_in_slot(blocking.for_key(argv, key), lock.name)
+                finally:
+                    lock.release(reply.startswith(b"*") and reply not in NILS)
+            if reply.startswith(_NOT_NOW):
+                decode(reply)
+            if reply not in NILS or self._is_abandoned:
+                return reply
+        raise BusyError(STILL_MOVING)
 
-    async def _put_back(self, undo: list[Argv]) -> None:
-        """Undo a move between slots atomically. If that fails, the element stays in its destination, as in Redis."""
+    async def _put_back(self, undo: list[Argv], version: int) -> None:
         if len({self._slot_of(step[1]) for step in undo}) == 1:
-            await super()._put_back(undo)
-        elif self._router.node.machine.keyspace.write_gate is None:  # a hook could change the script's element
-            (_, destination, count, element), (push, source, _) = undo
-            with suppress(RaftKVError):
-                await self._attempt([b"EVAL", _MOVE_BACK, b"2", destination, source, push, count, element])
+            await super()._put_back(undo, version)
+        else:
+            await self._move_back(undo, version)
+
+    @versioned
+    async def _move_back(self, undo: list[Argv], _version: int) -> None:
+        """Undo a move between slots atomically. Raises an error that waiting does not cure."""
+        while True:
+            try:
+                decode(await self._attempt(put_back_command(undo)))
+            except RaftKVError as error:
+                if not self._may_repeat(error):
+                    raise
+                await asyncio.sleep(RETRY_S)
+            else:
+                return
 
     def _may_repeat(self, error: RaftKVError) -> bool:
         if error.definite:

@@ -269,6 +269,7 @@ class ProxyDispatcher(Dispatcher):
         if is_gone:
             await command.undo(reply)
             return reply
+        command.give_receipt()
         if len(reply) > SOCKET_BYTES:
             self.node.clients.spool.protect(self.connection)
         try:

@@ -98,6 +98,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the command is a blocking pop for whose elements the proxy gives a receipt."""
     in_order: bool = False
     """Whether a session's pipeline is to stop at a command that is refused, so that no later one overtakes it."""
+    lock: bytes = b""
+    """The lock of a pop that has other keys before its own (:mod:`raftkv.server.proxy.first_key`)."""
 
     def reply_bytes_max(self, limit: int, clients_limit: float) -> int:
         """Return the limit for the replies of an exchange, given those for one client and for all."""

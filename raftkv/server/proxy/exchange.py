@@ -7,8 +7,8 @@ are one request of a session, so they run exactly once: a retry gets the stored 
 A write has no session, and is never sent twice, if it is
 
 * a client's write for this node's own shard, where it is as safe as that of any client of this node, unless
-  it is part of a pipeline, or shares a batch whose replies may be large: only a session's pipeline stops at a refusal,
-  or before its replies are too large to deliver,
+  it is a blocking pop, is part of a pipeline, or shares a batch whose replies may be large: only a session's pipeline
+  stops at a refusal, or before its replies are too large to deliver,
 * for an eventual database, where such a batch has only the placeholder of a session,
 * for a shard below cluster version 10,
 * not a data command, or
@@ -61,7 +61,6 @@ class Exchange(Delivery):
         "_shard",
         "_unreceipted",
         "_writes",
-        "gives_receipt",
         "is_final",
         "is_patient",
         "on_sent",
@@ -92,8 +91,6 @@ class Exchange(Delivery):
         self.in_doubt = False
         self.is_patient = False
         """Whether the commands may wait indefinitely, as a blocking command does."""
-        self.gives_receipt = False
-        """Whether the command is a blocking pop, whose caller calls :meth:`give_receipt` once it has the outcome."""
         self._unreceipted: Upstream | None = None
         self.is_final: Callable[[bytes], bool] | None = None
         """Returns whether the replies to a request in doubt also hold for its other attempts. If not, it is resent."""
@@ -152,8 +149,7 @@ class Exchange(Delivery):
         head = self._head if session is None else session_head(session.identity, session.sequence, len(self._data))
         self.upstream, upstream.is_patient = upstream, self.is_patient
         upstream.is_repeatable = self._failures < READ_ATTEMPTS - 1 if not self._writes else session is not None
-        sender = self.sender.but(receipts=True) if self.gives_receipt else self.sender
-        upstream.send(sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
+        upstream.send(self.sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
         if self.on_sent is not None:
             self.on_sent()
 
@@ -162,7 +158,7 @@ class Exchange(Delivery):
         if self.outcome is not None:
             return
         if not cause and not replies.startswith(FAILED):
-            if self.gives_receipt and not replies.startswith(b"-") and replies not in NILS:
+            if self.sender.context.receipts and not replies.startswith(b"-") and replies not in NILS:
                 self._unreceipted = upstream
             else:
                 self._pool.release(upstream)
@@ -177,12 +173,19 @@ class Exchange(Delivery):
             self._failed(upstream, replies, cause)
         ended()
 
+    @property
+    def unreceipted_request(self) -> tuple[bytes, int] | None:
+        """The session and the sequence number of a pop whose receipt is due. The session stays leased until then."""
+        session = self._session
+        return None if session is None or self._unreceipted is None else (session.identity, session.sequence)
+
     def give_receipt(self) -> None:
         """Take over the elements in the reply, if it has any. Until then, the shard puts them back if this process exits."""
         upstream, self._unreceipted = self._unreceipted, None
         if upstream is not None:
             upstream.give_receipt()
             self._pool.release(upstream)
+            self._release_session(len(self.outcome[0]) if self.outcome else 0)
 
     def _is_refused_for_now(self, replies: bytes) -> bool:
         """Return whether a command got a refusal that its session may not have stored, so that an earlier attempt
@@ -243,10 +246,10 @@ class Exchange(Delivery):
     def _end(self, replies: bytes, error: RaftKVError | None) -> None:
         self.outcome = replies, error
         self.on_sent = self.is_final = None  # a reference cycle would keep the replies
-        if error is None or error.definite:
-            self._release_session(len(replies))
-        else:
+        if error is not None and not error.definite:
             self._discard_session()
+        elif self._unreceipted is None:
+            self._release_session(len(replies))
 
     def _release_session(self, reply_bytes: int) -> None:
         session, self._session = self._session, None

@@ -165,7 +165,7 @@ class UpstreamReceiver(Dispatcher):
             if not client.authenticated or client.user != client.certificate_user:
                 self.connection.close()
         self._announced = context
-        self.connection.pop_recipient = self._proxy.recipient(context)
+        self.connection.pop_recipient, self.connection.pop_lock = self._proxy.recipient(context), context.lock
         self.connection.pops_at_once &= not context.receipts
         self.connection.select_paths()
 

@@ -171,6 +171,7 @@ class Router:
                 shard != self.home
                 or context.unrestricted
                 or context.in_order
+                or context.receipts
                 or (context.shared and returns_data(data))
             ):
                 sessions = self.sessions if self.sessions.are_supported(shard) else None

@@ -39,8 +39,10 @@ from raftkv.server.connections import (
 )
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import Sender, login_of, sender_of
+from raftkv.server.proxy.first_key import is_plain_pop
 from raftkv.server.proxy.in_order import run_parsed
 from raftkv.server.proxy.router import Router
+from raftkv.server.proxy.session_pops import may_skip_log, pop_in_session
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
 
@@ -102,7 +104,9 @@ async def _run(router: Router, connection: Connection, resolved: ResolvedCommand
         await command.undo(await running)
 
     async def reply() -> Reply:
-        return Raw(await asyncio.shield(running))
+        encoded = await asyncio.shield(running)
+        command.give_receipt()
+        return Raw(encoded)
 
     try:
         return await while_blocked(connection.context, reply())
@@ -114,17 +118,22 @@ async def _run(router: Router, connection: Connection, resolved: ResolvedCommand
 
 async def _run_in_session(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     """Run a command once. A blocking one waits first, and finds nothing if another client is faster: the session stores
-    whatever its only attempt returns. An earlier attempt may have popped, so empty keys too need the session's log entry.
+    whatever its only attempt returns. If an earlier attempt may have run, empty keys too need the session's log entry.
     That is a transaction without commands, which takes no lock.
     """
     node, client = connection.node, connection.client
     session, inner = parse_run(resolved.argv), resolved.unwrap()
     timeout_ms = blocking_timeout_ms(client, inner)
-    if timeout_ms not in {None, 1} and not connection.is_half_closed:  # the shortest timeout asks for no wait
-        ready = node.shards.wait_until_ready(client.db, inner.argv, timeout_ms / 1000 if timeout_ms else None)
+    wait_ms = None if timeout_ms == 1 or connection.is_half_closed else timeout_ms  # the shortest asks for no wait
+    if timeout_ms is not None and client.is_first_attempt is not None and is_plain_pop(inner.command, inner.argv):
+        return await pop_in_session(connection, inner, session, wait_ms)
+    if wait_ms is not None:
+        ready = node.shards.wait_until_ready(client.db, inner.argv, wait_ms / 1000 if wait_ms else None)
         await while_blocked(connection.context, ready)
     await router.scripts.share([inner.authorized])
     is_empty = timeout_ms is not None and await _are_keys_empty(connection, inner)
+    if is_empty and may_skip_log(connection, session):
+        return NIL_ARRAY
     commands = [] if is_empty else [inner.authorized]
     reply = await transact(node, client.user, client.db, client.proto, commands, is_multi=is_empty, session=session)
     return NIL_ARRAY if timeout_ms is not None and reply == _NO_REPLIES else _redirected(router, Raw(reply))

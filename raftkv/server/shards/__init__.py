@@ -40,8 +40,9 @@ from raftkv.server.shards.transactions import reads
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.messages import SUBMIT
-from raftkv.server.shards.transactions.recovery import Recovery
-from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
+from raftkv.server.shards.transactions.probes import Finding
+from raftkv.server.shards.transactions.recovery import PATIENCE_MS, Recovery
+from raftkv.server.shards.transactions.request import Caller, Pop, Transaction, Watch
 from raftkv.server.shards.transactions.values import SMALL_BYTES_MAX
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
@@ -49,6 +50,7 @@ from raftkv.server.shards.view import ShardView
 __all__ = [
     "DESCRIBE",
     "ELECTION_S",
+    "PATIENCE_MS",
     "SERVICE",
     "SMALL_BYTES_MAX",
     "SUBMIT",
@@ -58,6 +60,7 @@ __all__ = [
     "Change",
     "Completion",
     "Done",
+    "Finding",
     "GroupStatus",
     "MemberView",
     "Memory",
@@ -65,6 +68,7 @@ __all__ = [
     "MoveSlots",
     "Place",
     "Plan",
+    "Pop",
     "Rebalance",
     "Recovery",
     "Remove",

@@ -12,7 +12,7 @@ from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin.connection import ReplyError
 from raftkv.admin.resp import encode
-from raftkv.client import RaftKV
+from raftkv.client import RaftKV, ResponseError
 from tests.injected.limits import reserve_elements_longer
 from tests.injected.proxy import skip_probes
 from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
@@ -144,6 +144,24 @@ def test_polling_empty_keys_runs_no_transaction(proxy, keys, poll):
     before = transactions(proxy)
     assert proxy.request(*({"A": keys[0], "B": keys[1]}.get(word, word) for word in poll.split())) is None
     assert transactions(proxy) == before
+
+
+def test_only_the_first_poll_of_a_consumer_runs_a_transaction(proxy, keys):
+    for key in keys:
+        proxy.request("XGROUP", "CREATE", key, "g", "$", "MKSTREAM")
+    counts = [sum(transactions(proxy))]
+    for _ in range(2):
+        assert proxy.request("XREADGROUP", "GROUP", "g", "me", "BLOCK", 10, "STREAMS", *keys, ">", ">") is None
+        counts.append(sum(transactions(proxy)))
+    assert counts[0] < counts[1] == counts[2]
+    assert [len(proxy.request("XINFO", "CONSUMERS", key, "g")) for key in keys] == [1, 1]
+
+
+def test_a_pop_checks_its_arguments_even_if_its_keys_are_empty(sharded, proxy, apart):
+    with pytest.raises(ReplyError, match="syntax error"):
+        proxy.request("BLMPOP", 0, 2, *apart, "UP")
+    with RaftKV(sharded[0].addresses) as client, pytest.raises(ResponseError, match="syntax error"):
+        client.execute("BLMPOP", 0, 2, *apart, "UP")
 
 
 def test_workers_that_arrive_together_do_not_all_try_to_take_one_element(sharded, admin, apart):

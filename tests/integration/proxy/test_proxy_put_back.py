@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from itertools import product
 
@@ -12,8 +14,9 @@ from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin.resp import encode
-from tests.injected.proxy import hold_replies_with, shorten_sessions_of_writes
+from tests.injected.proxy import hold_replies_across_slots, hold_replies_with, shorten_sessions_of_writes
 from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors
+from tests.integration.proxy.test_proxy_blocking_slots import transactions
 from tests.integration.proxy.test_proxy_resending import exchange
 from tests.ports import free_ports
 from tests.unit.hooks.hook_node import FUNCTIONS, library
@@ -27,7 +30,7 @@ def started(directory, **settings):
     gate = directory / "gate"
     settings |= SHORT_SEGMENTS | {"fsync": "no", "request_timeout_ms": 1000}
     with closing(ShardedCluster(directory, ports=free_ports, proxy=True, **settings)) as sharded:
-        holding = Patch.of(hold_replies_with, JOB.decode(), str(gate))
+        holding = Patch.of(hold_replies_with, JOB.decode(), str(gate)) + Patch.of(hold_replies_across_slots, str(gate))
         sharded.prepare().patches[0] = holding + Patch.of(shorten_sessions_of_writes, 1)
         sharded.start(2)
         with sharded.connect_proxy() as proxy:  # an empty shard is never full
@@ -126,6 +129,41 @@ def test_a_move_is_undone_in_full_memory(rig, owner):
             stack.enter_context(full_memory(connection))
         wait_for_job(connection, key)
     assert connection.request("LLEN", b"{%b}taken" % key) == 0
+
+
+@pytest.mark.parametrize("obstacle", [full_memory, refusing_hook])
+def test_a_move_between_slots_is_undone_although_pushes_are_refused(rig, owner, obstacle):
+    (connection, key), taken = owner, rig[0].key_in(1, f"taken-{obstacle.__name__}")
+    connection.request("RPUSH", key, JOB)
+    with ExitStack() as stack:
+        with popped(rig, "BLMOVE", key, taken, "LEFT", "RIGHT", 0):
+            stack.enter_context(obstacle(connection))
+        wait_for_job(connection, key)
+    with rig[0].connect_proxy() as proxy:
+        assert proxy.request("LLEN", taken) == 0
+
+
+def test_a_move_between_shards_is_not_undone_once_its_element_has_been_taken(rig):
+    source, taken = (rig[0].key_in(shard, "stolen") for shard in (0, 1))
+    with rig[0].connect_proxy() as proxy:
+        proxy.request("RPUSH", source, JOB)
+        proxy.request("RPUSH", taken, "other")
+        with popped(rig, "BLMOVE", source, taken, "LEFT", "RIGHT", 0):
+            proxy.request("LTRIM", taken, 0, 0)
+            before = transactions(proxy)
+        wait_until(lambda: transactions(proxy) != before, "the proxy has tried to undo the move")
+        assert [proxy.request("LRANGE", key, 0, -1) for key in (source, taken)] == [[], [b"other"]]
+
+
+def test_a_pop_is_undone_while_a_move_waits_for_it(rig):
+    sharded, key = rig[0], rig[0].key_in(1, "moving")
+    with sharded.connect_proxy() as proxy, ThreadPoolExecutor(1) as pool:
+        proxy.request("RPUSH", key, JOB)
+        with popped(rig, "BLPOP", key, 0):
+            moved = pool.submit(sharded.move_key, key, 0)
+            wait_until(lambda: json.loads(proxy.request("RAFT.SHARDS", "STATUS"))["moves"], "the slot is frozen")
+        moved.result()
+        wait_for_job(proxy, key)
 
 
 def test_a_member_returns_with_its_score_in_full_memory(rig, owner):

@@ -10,7 +10,7 @@ from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin.resp import encode
-from tests.injected.proxy import hold_replies_with, lose_receipts
+from tests.injected.proxy import hang_before_passing_on, hang_in_put_back, hold_replies_with, lose_receipts
 from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors
 from tests.integration.proxy.test_proxy_silence import wait_blocked
 from tests.ports import free_ports
@@ -70,6 +70,50 @@ def test_only_the_element_that_is_on_its_way_returns(tmp_path, shard):
             sharded[0].kill(doomed)
             wait_for_list(observer, queue, [HELD])
             assert observer.request("LLEN", done) == 0
+
+
+@pytest.mark.parametrize(
+    ("pop", "shards"),
+    [
+        ("BRPOP A B 0", (0, 1)),
+        ("BLMPOP 0 2 B A LEFT", (0, 1)),
+        ("BZPOPMIN A B 0", (1, 1)),
+        ("BLPOP A B 0", (1, 0)),
+    ],
+)
+def test_a_pop_across_slots_is_undone_if_its_proxy_hangs_and_is_killed(tmp_path, pop, shards):
+    hung = tmp_path / "hung"
+    patch, nodes = Patch.of(hang_before_passing_on, HELD.decode(), str(hung)), 1 if shards[1] else 3
+    with started(tmp_path, patch, nodes) as sharded:
+        keys = {name: sharded.key_in(shard, name) for name, shard in zip("AB", shards, strict=True)}
+        doomed = (sharded[0].leader() + 1) % nodes
+        with sharded.connect_proxy(1) as owner, sharded.connect_proxy(0, doomed) as worker:
+            worker.send(encode([keys.get(word, word) for word in pop.split()]))
+            owner.request(*(("ZADD", keys["B"], 1) if pop.startswith("BZ") else ("RPUSH", keys["B"])), HELD)
+            wait_until(hung.exists, "the proxy has the element")
+            assert not owner.request("EXISTS", keys["B"])
+            sharded[0].kill(doomed)
+            wait_until(lambda: owner.call("EXISTS", keys["B"]) == 1, "the element is back", 20)
+
+
+@pytest.mark.parametrize("is_done", [False, True], ids=["before", "after"])
+def test_an_element_returns_once_if_the_proxy_dies_while_it_puts_it_back(tmp_path, is_done):
+    gate, hung = tmp_path / "gate", tmp_path / "hung"
+    gate.touch()
+    patch = Patch.of(hold_replies_with, HELD.decode(), str(gate)) + Patch.of(hang_in_put_back, str(hung), is_done)
+    with started(tmp_path, patch) as sharded, sharded.connect(1) as owner:
+        queue = sharded.key_in(1, "queue")
+        owner.request("RPUSH", queue, HELD)
+        with sharded.connect_proxy() as worker:
+            worker.send(encode(("BLPOP", queue, 0)))
+            wait_until(gate.read_text, "the reply is on its way")
+        gate.unlink()
+        wait_until(hung.exists, "the proxy hangs")
+        sharded[0].kill(0)
+        sharded.heal()
+        sharded.move_key(queue, 0)  # waits until the shard has settled the pop
+        with sharded.connect(0) as target:
+            assert target.request("LRANGE", queue, 0, -1) == [HELD]
 
 
 def test_a_living_proxy_whose_receipt_is_lost_keeps_the_element(tmp_path):

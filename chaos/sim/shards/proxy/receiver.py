@@ -60,7 +60,7 @@ class Receiver(Connection, asyncio.Protocol):
         run = None
         if data[0] == context.FRAME_MARK and (frame := context.decode_frame(data)):
             self._announced, data = frame
-            self.recipient = self._proxy.recipient(self._announced)
+            self.recipient, self.lock = self._proxy.recipient(self._announced), self._announced.lock
         if data[0] == context.SESSION_MARK and (head := context.decode_session_head(data)):
             run, data = head
         commands = parse_commands(data)

@@ -207,6 +207,7 @@ class ProxyConsumer(ProxyClient):
         if has_left and not reply.startswith(b"-"):
             await command.undo(reply)
             return encode(None, 2)
+        command.give_receipt()
         return reply
 
     def _on_reply(self, replies: list[Any]) -> None:

@@ -56,7 +56,7 @@ class Atomicity:
     def attach(self, member: Node) -> None:
         """Observe the orders that a new state machine applies."""
         machine = member.machine
-        apply = machine.transactions.apply
+        apply, hand_over = machine.transactions.apply, machine.transactions.hand_over
 
         def observed(context: Context, args: Argv) -> Any:
             number, result = machine.shards.directory_number, None
@@ -73,7 +73,20 @@ class Atomicity:
                 self._defer(self._follow, number, machine, order, outcome)
                 self.on_order(member, order)
 
+        def handed_over(context: Context, lock: bytes) -> bool:
+            number, was_held = machine.shards.number or 0, hand_over(context, lock)
+            for transaction in [item for item in self._shards[number].held if was_held and str(item).encode() == lock]:
+                self._defer(self._follow_pop, number, machine, transaction)
+            return was_held
+
         machine.transactions.apply = observed  # type: ignore[method-assign]  # only apply sees each order's outcome
+        machine.transactions.hand_over = handed_over  # type: ignore[method-assign]  # no order ends these locks
+
+    def _follow_pop(self, number: int, machine: StateMachine, transaction: TransactionId) -> None:
+        if released := [at for at, shard in self._shards.items() if transaction in shard.ended]:
+            raise Violation("not atomic", f"shards {released} have released {transaction} before its pop")
+        self.counts["handed_over"] += 1
+        self._follow(number, machine, orders.Abort(transaction), None)
 
     def _defer(self, check: Callable[..., None], *args: object) -> None:
         """Run a check inside apply, where its violation would count as a failed entry."""

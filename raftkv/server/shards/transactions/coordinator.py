@@ -48,7 +48,7 @@ from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import DESCRIBE
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
-from raftkv.server.shards.tasks import Task, gather
+from raftkv.server.shards.tasks import Operation, Task, gather
 from raftkv.server.shards.transactions.allowances import Allowance, Allowances
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
@@ -69,8 +69,9 @@ from raftkv.server.shards.transactions.packed_plan import PackedPlan, check_can_
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS
 from raftkv.server.shards.transactions.replies import assemble, constant_layout
-from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
+from raftkv.server.shards.transactions.request import Caller, Pop, Transaction, Watch
 from raftkv.server.shards.transactions.streaming import Pieces, Stored, batches_of
+from raftkv.server.shards.transactions.values import decode_values
 from raftkv.server.shards.view import ClusterView
 from raftkv.util.callbacks import ignore
 from raftkv.versions import OPEN_ROUNDS, PACKED_COMMANDS, TRANSACTION_SUMS
@@ -382,6 +383,8 @@ class TransactionCoordinator:
         if self._replica.state.number is None and any(item.shard for item in transaction.watches):
             raise _ChangedError("")  # that shard has retired, and this one can no longer lock
         plan = self._plan(attempt)
+        if transaction.pop is not None:
+            return await self._lock_for_pop(attempt, plan, transaction.pop)
         parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
@@ -414,6 +417,19 @@ class TransactionCoordinator:
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
         return await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
+
+    async def _lock_for_pop(self, attempt: _Attempt, plan: TransactionPlan, pop: Pop) -> bytes:
+        slot_of = self._replica.machine.keyspace.placement[attempt.transaction.database]
+        attempt.decider, attempt.allowance = self._owner(attempt.hints, slot_of(pop.keys[-1])), 0
+        answers = [await self._prepare(attempt, plan, *item, is_open=False) for item in sorted(plan.parts.items())]
+        if [value.key for value in decode_values(answer.values for answer in answers)] == pop.keys[-1:]:
+            others, attempt.locked = [shard for shard in attempt.locked if shard != attempt.decider], []
+            with suppress(RaftKVError):  # the leaders then release the locks
+                is_logged: bool = await Operation(partial(pop.hand_over, str(attempt.id).encode()))
+                if not is_logged:
+                    await self._completion.insist(attempt.decider, orders.Resolve(attempt.id), 0)
+                attempt.locked = others
+        return b""
 
     async def _compute(self, attempt: _Attempt, plan: TransactionPlan, answers: dict[int, Answer]) -> None:
         """Run the commands here, with as many open rounds as they need, until the plan has its final parts."""

@@ -10,7 +10,7 @@ they see the client's command and may use any key.
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import chain
 from random import Random
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from raftkv.commands.args import printable_arg
 from raftkv.commands.effects import Cause
 from raftkv.commands.events import default_event, emits
-from raftkv.commands.registry import Argv, Context, Reactions
+from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import READS_ALL_KEYS
@@ -116,7 +116,6 @@ class Evaluation:
         self.replacements, self.failures = Replacements(self._ctx, run), FailureLog()
         hooks = None if run is None else HookTable.find(machine.keyspace)
         self._gate = None if hooks is None else hooks.gate.for_coordinator(self, self.failures)
-        self._ctx.follow_ups = self
         self._changed: dict[KeyRef, None] = {}
         self._declared: Collection[KeyRef] = ()
         """The keys of the running script."""
@@ -278,7 +277,7 @@ class Evaluation:
         if self._report_denial is not None and (self._remote is None or self._remote.run.is_first_time()):
             self._report_denial(*refusal)
 
-    # ------------------------------------------------------------ hooks (raftkv.hooks.gate.Shards, and FollowUps)
+    # ------------------------------------------------------------ hooks (raftkv.hooks.gate.Shards)
     def perform(self, ctx: Context, argv: Argv, changed: dict[KeyRef, None]) -> Reply:
         assert self._remote is not None
         self._remote.changed.clear()
@@ -295,16 +294,6 @@ class Evaluation:
         assert self._remote is not None
         self._remote.note_keys(call := self._resolver.resolve(ctx.db_index, argv))
         self._remote.run.require_whole([key_ref for key_ref, _ in used_keys(call, self._scratch)])
-
-    def follow_up(self, _context: Context, _argv: Argv, script: Reactions) -> CommandError | None:
-        return script()
-
-    def discard_events(self) -> None:
-        """Do nothing: the shards emit the events."""
-
-    def put_back(self, _context: Context, _database: int, _undo: Sequence[Argv]) -> bool:
-        """Only the shard that has popped an element puts it back."""
-        return False
 
     # ------------------------------------------------------------ effects
     def _execute(self, call: Call, origin: Stored | None) -> tuple[Reply, Split | None]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from raftkv.commands.blocking import PUT_BACK
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
@@ -84,7 +85,11 @@ class TransactionPlan:
         self._is_stuck = False
         self._hooks = None if findings is None else hooks_checksum(machine.keyspace)
         spanning = [call for call in calls if call.spans_shards]
-        if findings is not None and (
+        if (pop := transaction.pop) is not None:
+            needs = [Need(transaction.database, key, Detail.EXISTENCE) for key in pop.keys]
+            self.parts = {}
+            self._ask_for({(need.database, need.key): need for need in needs}, pop.keys[-1:])
+        elif findings is not None and (
             findings.has_left_slots or any(call.finds_keys for call in spanning) or self._has_hooks_to_run(calls)
         ):
             self._explore(findings)
@@ -284,8 +289,11 @@ def _is_write(call: Call) -> bool:
 
 
 def _may_run_here(call: Call) -> bool:
+    """No hook may refuse RAFT.PUTBACK, which only its shards can ensure."""
     assert call.command is not None
-    return call.is_script or (bool(call.keys) and call.command.group not in UNLOCKED_GROUPS)
+    return call.is_script or (
+        bool(call.keys) and call.command.group not in UNLOCKED_GROUPS and call.argv[0] != PUT_BACK
+    )
 
 
 def _place(builder: PartsBuilder, call: Call | bytes) -> Step:

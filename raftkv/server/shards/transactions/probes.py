@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Struct
 
 from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.streams.reads import idle_since_ms
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.shards.directory import Natural
@@ -36,6 +37,8 @@ from raftkv.store.slots import FOREIGN, FROZEN
 
 MARK_S: Final = 3.0
 """A leader drops the mark of a key that has not been probed for this long."""
+SEEN_MS: Final = 10_000
+"""XREADGROUP on empty streams runs this often all the same, because applications delete consumers that seem idle."""
 QUESTIONS_MAX: Final = 256
 """How many questions share a call."""
 
@@ -59,6 +62,8 @@ class Answer(Struct, frozen=True, array_like=True):
     must_run: bool = False
     """Whether only running the command gives its reply, which may be an error."""
     is_moving: bool = False
+    filled: tuple[bytes, ...] = ()
+    """The keys that have the elements."""
 
 
 PROBE: Final = Method[list[Question], list[Answer]]("blocking.probe", list[Question], list[Answer], leader_only=True)
@@ -71,6 +76,7 @@ class Finding(NamedTuple):
     """Whether the command would have returned nil at some instant during the probe."""
     elements: int = 0
     must_run: bool = False
+    filled: tuple[bytes, ...] = ()
 
 
 class Prober:
@@ -93,16 +99,15 @@ class Prober:
         elements = sum(answer.elements for answer in answers)
         if not elements and any(answer.is_moving for answer in answers):
             raise BusyError("a slot of the keys is moving between shards; nothing was done, try again")
-        return Finding(answers == first and all(answer.mark for answer in answers), elements)
+        filled = tuple(key for answer in answers for key in answer.filled)
+        return Finding(answers == first and all(answer.mark for answer in answers), elements, filled=filled)
 
     def _questions(self, database: int, argv: Argv, caller: Caller | None) -> dict[int, Question]:
         """Return the question for each shard, or none if the command must run whatever its keys hold."""
-        command = lookup(argv)
-        blocking = command.blocking
+        blocking = lookup(argv).blocking
         assert blocking is not None
         keys = blocking.keys(argv)
-        # XREADGROUP records its consumer even if it finds nothing, and XREAD may be refused for naming a stream twice.
-        if blocking.value_type == "stream" and (command.write or len({*keys}) < len(keys)):
+        if blocking.value_type == "stream" and len({*keys}) < len(keys):  # it may be refused for that
             return {}
         narrowed: dict[int, list[tuple[bytes, tuple[bytes, ...]]]] = {}
         slot_of = self._replica.machine.keyspace.placement[database]
@@ -184,22 +189,22 @@ class EmptyKeys:
             return Answer(must_run=True)
         if FOREIGN in (states := {keyspace.slot_states[slot] for slot in claim.slots if keyspace.slot_states}):
             return Answer(must_run=True)  # a transaction finds the new owner
-        elements = self._count_elements(context, question)
-        if elements is None or keyspace.observed_expiry_ms > machine.stamp_ms:
+        counts = self._count_elements(context, question)
+        if counts is None or keyspace.observed_expiry_ms > machine.stamp_ms:
             return Answer(must_run=True)
-        if elements or FROZEN in states or machine.transactions.locks.refuses(keyspace, claim):
-            return Answer(elements=elements, is_moving=FROZEN in states)
+        if counts or FROZEN in states or machine.transactions.locks.refuses(keyspace, claim):
+            return Answer(elements=sum(counts.values()), is_moving=FROZEN in states, filled=(*counts,))
         number = max(self._mark((question.database, key)) for key, _ in question.commands)
         return Answer(b"%b%d" % (self._replica.run_id, number))
 
-    def _count_elements(self, context: Context, question: Question) -> int | None:
-        """Return None if the command would fail, or is a read with a result."""
+    def _count_elements(self, context: Context, question: Question) -> dict[bytes, int] | None:
+        """Count them for each key that has any. Return None if the command would fail, or is a read with a result."""
         with suppress(RaftKVError):
             if question.caller is not None:
                 self._participant.check_caller(question.caller)
             if not isinstance(context.keyspace[question.database], RemoteDatabase):
-                counts = [_elements_at(context, key, [*argv]) for key, argv in question.commands]
-                return None if None in counts else sum(filter(None, counts))
+                counts = {key: _elements_at(context, key, [*argv]) for key, argv in question.commands}
+                return None if None in counts.values() else {key: count for key, count in counts.items() if count}
         return None
 
     def _mark(self, key: _Key) -> int:
@@ -232,6 +237,9 @@ def _elements_at(context: Context, key: bytes, argv: Argv) -> int | None:
     command = lookup(argv)
     if command.blocking is None:
         return None
+    if command.name == "XREADGROUP":
+        seen_ms = idle_since_ms(context, argv)
+        return None if seen_ms is None or seen_ms + SEEN_MS <= context.now_ms else 0
     if command.write and (value := context.db.get_or_stub(key)) is not None:
         return len(value) if type_name(value) == command.blocking.value_type else None
     reply = command.function(context, argv)  # without its key, a pop only checks its arguments

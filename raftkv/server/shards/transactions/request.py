@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from raftkv.commands.registry import Argv
 from raftkv.machine.batch import SessionRequest, WatchedKey
 from raftkv.machine.shards.transaction_orders import Once
+from raftkv.server.shards.tasks import Done
 
 
 class Watch(NamedTuple):
@@ -22,6 +24,14 @@ class Caller(NamedTuple):
     user: str
     digest: bytes
     """A digest of the user's credentials and rules, which each shard compares with its own."""
+
+
+class Pop(NamedTuple):
+    """Asks for nothing but the locks of a blocking pop (:mod:`raftkv.server.proxy.first_key`)."""
+
+    keys: list[bytes]
+    hand_over: Callable[[bytes, Done], None]
+    """Gets the name of the lock if only the last key exists. It reports back whether the pop is in the log."""
 
 
 class Transaction(NamedTuple):
@@ -50,3 +60,5 @@ class Transaction(NamedTuple):
     """For how long a script can keep its shard from answering."""
     has_left_slots: bool = False
     """Whether a shard has already refused its script for a key outside the slots of the declared keys."""
+    pop: Pop | None = None
+    """It takes the place of commands. The reply is then empty, or an error."""

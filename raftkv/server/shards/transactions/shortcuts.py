@@ -55,6 +55,11 @@ def _set_move(call: Call, moved: int) -> Split | None:
     return Split([*zip(call.shards, commands, strict=True)]) if moved else None
 
 
+def _move_back(call: Call, can_undo: int) -> Split | None:
+    commands = call.argv[:5], [call.argv[0], *call.argv[5:]]
+    return Split([*zip(call.shards, commands, strict=True)]) if can_undo else None
+
+
 def _pop(call: Call, reply: Reply) -> Split | None:
     """Pop from the first key that has elements, with which the reply begins."""
     if reply is NIL_ARRAY:
@@ -83,6 +88,7 @@ SHORTCUTS: Final = {
         Shortcut(_each_key(Detail.TYPE), _pop, shards_reply=True),
     ),
     "SMOVE": Shortcut(lambda call: [(Detail.MEMBER, call.argv[3]), (Detail.TYPE, b"")], _set_move),
+    "RAFT.PUTBACK": Shortcut(lambda call: [(Detail.MEMBER, call.argv[4]), (Detail.TYPE, b"")], _move_back),
     "MSETNX": Shortcut(_each_key(Detail.EXISTENCE), _set_all),
     "MSETEX": Shortcut(
         _each_key(Detail.EXISTENCE), lambda call, stored: split_msetex(call.argv, call.shards) if stored else None

@@ -62,7 +62,7 @@ class Detail(IntEnum):
     LEFT_END = 3
     RIGHT_END = 4
     MEMBER = 5
-    """Its type, and whether it is a set with a given member."""
+    """Its type, and whether it is a set or a list with a given member."""
     GROUP = 6
     """Its type, and whether it is a stream with a given consumer group."""
     IF_SMALL = 7
@@ -262,7 +262,7 @@ def _part_of(db: Database, need: Need, type_name: str) -> Reply:
         case Detail.LEFT_END | Detail.RIGHT_END, "list":
             items = db.get(need.key)
             return items[0 if need.detail is Detail.LEFT_END else len(items) - 1]
-        case Detail.MEMBER, "set":
+        case Detail.MEMBER, "set" | "list":
             return need.name in db.get(need.key)
         case Detail.GROUP, "stream":
             return need.name in db.get(need.key).groups
@@ -287,8 +287,8 @@ def stand_in(need: Need, type_name: str, part: Reply) -> Argv:
     match need.detail, type_name:
         case Detail.LEFT_END | Detail.RIGHT_END, "list" if isinstance(part, bytes):
             return [b"RPUSH", key, part]
-        case Detail.MEMBER, "set":
-            return [b"SADD", key, need.name if part == 1 else need.name + b"'"]
+        case Detail.MEMBER, "set" | "list":
+            return [b"SADD" if type_name == "set" else b"RPUSH", key, need.name if part == 1 else need.name + b"'"]
         case Detail.GROUP, "stream" if part is True or isinstance(part, list):
             return [b"XGROUP", b"CREATE", key, need.name, b"0", b"MKSTREAM"]
     name, *args = _ONE_OF_TYPE.get(type_name, [b"SET", b""])

@@ -9,7 +9,7 @@ import pytest
 from raftkv.errors import NoLeaderError, RaftKVError
 from raftkv.machine.shards.locks import Claim
 from raftkv.server.shards import Caller, Task, gather
-from raftkv.server.shards.transactions.probes import MARK_S, Finding
+from raftkv.server.shards.transactions.probes import MARK_S, SEEN_MS, Finding
 from raftkv.store.slots import FOREIGN, FROZEN, key_slot
 from tests.unit.server.shards.harness import World
 
@@ -60,7 +60,7 @@ def test_empty_keys_need_no_entry(world, line):
 def test_elements_are_counted_on_all_shards(world):
     world[0].run(words(world, "RPUSH A x"))
     world[1].run(words(world, "RPUSH B y z"))
-    assert probe(world) == Finding(elements=3)
+    assert probe(world) == Finding(elements=3, filled=(*words(world, "A B"),))
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,24 @@ def test_elements_are_counted_on_all_shards(world):
 def test_a_command_with_an_error_a_result_or_an_effect_must_run(world, write, line):
     world[1].run(words(world, write))
     assert probe(world, line) == MUST_RUN
+
+
+def test_a_known_consumer_polls_without_an_entry_until_it_would_seem_idle(world):
+    line = "XREADGROUP GROUP g me BLOCK 1 CLAIM 5000 STREAMS A B > >"
+    for shard, key in enumerate("AB"):
+        world[shard].run(
+            words(world, f"XGROUP CREATE {key} g $ MKSTREAM"), words(world, f"XGROUP CREATECONSUMER {key} g me")
+        )
+    assert probe(world, line) == EMPTY
+    assert probe(world, "XREADGROUP GROUP g me BLOCK 1 STREAMS A B > 0") == MUST_RUN
+    world[1].run(words(world, "XADD B 1-1 f v"))
+    assert probe(world, line) == MUST_RUN
+    world[1].run(words(world, "XREADGROUP GROUP g me STREAMS B >"))
+    assert probe(world, line) == EMPTY
+    world.wait(5)
+    assert (probe(world, line), probe(world, line.replace("CLAIM 5000", ""))) == (MUST_RUN, EMPTY)
+    world.wait(SEEN_MS / 1000)
+    assert probe(world, line.replace("CLAIM 5000", "")) == MUST_RUN
 
 
 def test_a_missing_database_and_a_changed_user_are_left_to_the_transaction(world):
