@@ -127,8 +127,9 @@ def _check_debugging(client: Client, resolved: ResolvedCommand) -> None:
     """Reject EVAL while the client has turned on SCRIPT DEBUG, which raftkv does not support.
 
     Rejecting SCRIPT DEBUG itself is not enough: ``redis-cli --ldb`` ignores that error and sends the script anyway.
+    A proxy checks each of its clients itself, because they share its connections.
     """
-    if resolved.command.full_name == "SCRIPT DEBUG":
+    if resolved.command.full_name == "SCRIPT DEBUG" and not client.is_relayed:
         client.script_debug = resolved.argv[2].upper() in {b"YES", b"SYNC"}
         client.refresh_dispatch()
     elif client.script_debug and _inner_command(resolved).name.startswith("EVAL"):

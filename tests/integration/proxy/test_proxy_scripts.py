@@ -67,3 +67,12 @@ def test_the_client_port_and_eventual_databases_keep_their_behaviour(sharded, ot
         assert direct.request("EVAL", CALL, 0, "DBSIZE") == 1
     other.request("SELECT", 15)
     assert other.request("EVAL_RO", CALL, 0, "DBSIZE") == 0
+
+
+def test_a_request_for_the_debugger_stops_only_the_scripts_of_its_own_client(sharded, key):
+    for shard in range(len(sharded.shards)):
+        with sharded.connect_proxy(shard) as debugging, sharded.connect_proxy(shard) as bystander:
+            debugging.send(encode(["SET", key, 1]) + encode(["SCRIPT", "DEBUG", "YES"]))
+            assert (debugging.read(), "debugger" in debugging.read()) == ("OK", True)
+            assert "debugger" in debugging.call("EVAL", "return 1", 1, key)
+            assert [bystander.call("EVAL", "return 1", 1, sharded.key_in(owner)) for owner in (0, 1)] == [1, 1]
