@@ -29,6 +29,8 @@ STEPS_PER_CALL: Final = 2000
 STALLS_MAX: Final = 2
 WAITS_MAX: Final = 4
 """Once the commands on a large value have cost this many rounds, it is copied if it fits."""
+GUESSES_MAX: Final = 1000
+"""So is one for which a run guesses this many replies, because every further round would repeat all those calls."""
 _AHEAD_BYTES_MAX: Final = 1024 * 1024
 _COMMAND_BYTES: Final = 100
 
@@ -120,6 +122,7 @@ class Run:
         self._written: set[KeyRef] = set()
         self._calls = self._first_guess = self.first_miss = self._reports = 0
         self._matched: dict[int, int] = {}
+        self._blind_guesses: Counter[KeyRef] = Counter()
         self._guesses: dict[int, dict[tuple[bytes, ...], list[bytes]]] = {}
 
     @property
@@ -227,7 +230,9 @@ class Run:
             return earlier.pop()
         if shard not in self._ahead:
             self._ahead[shard] = _with_more_iterations(commands) if self._exploration.findings.may_guess else []
-            self._wait_for(key_refs)
+            self._wait_for(key_refs, 1)
+        self._blind_guesses.update(key_refs)
+        self._wait_for([key_ref for key_ref in key_refs if self._blind_guesses[key_ref] == GUESSES_MAX], WAITS_MAX)
         return None
 
     def changed_by_last(self, shard: int) -> list[KeyRef] | None:
@@ -237,13 +242,13 @@ class Run:
         changes = self._exploration.tried[shard].changes
         return [(database, key) for database, key in changes[self._matched[shard] - 1]] if changes else []
 
-    def _wait_for(self, key_refs: Sequence[KeyRef]) -> None:
-        """Note a command on large values that costs a round, and copy those that have cost too many."""
+    def _wait_for(self, key_refs: Sequence[KeyRef], rounds: int) -> None:
+        """Note a command on large values that costs ``rounds``, and copy those that have cost too many."""
         exploration = self._exploration
         for cause in sorted({cause for key_ref in key_refs for cause in self._remote.get(key_ref, ())}):
             if self._is_left_there(cause):
-                exploration.waits[cause] += 1
-                if exploration.waits[cause] == WAITS_MAX and exploration.needs[cause].detail is Detail.IF_SMALL:
+                exploration.waits[cause] += rounds
+                if exploration.waits[cause] >= WAITS_MAX and exploration.needs[cause].detail is Detail.IF_SMALL:
                     self.wanted[cause] = self.used[cause] = Need(*cause, Detail.IF_FITTING)
 
     def to_try(self, shard: int, commands: list[Argv]) -> list[Argv]:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS
-from raftkv.server.shards.transactions import evaluation
+from raftkv.server.shards.transactions import evaluation, exploration
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards import harness
@@ -119,6 +119,16 @@ def test_a_loop_on_a_large_value_that_fits_copies_it_after_a_few_rounds(world):
     before = entries(world)
     assert run(world, ["EVAL", text, 0]) == 500
     assert entries(world) - before < 30
+
+
+def test_a_loop_with_many_independent_reads_of_a_large_value_copies_it_at_once(world, monkeypatch):
+    monkeypatch.setattr(exploration, "GUESSED_CALLS_MAX", exploration.GUESSES_MAX)
+    direct(world, "SADD", "set", *BACKLOG[: 2 * SMALL_ELEMENTS_MAX])
+    text = "local sum = 0 for at = 1, 4000 do sum = sum + redis.call('SISMEMBER', 'set', at) end return sum"
+    calls, call = [], evaluation.Evaluation.call
+    monkeypatch.setattr(evaluation.Evaluation, "call", lambda *args: (calls.append(1), call(*args))[1])
+    assert run(world, ["EVAL", text, 1, "other"]) == 2 * SMALL_ELEMENTS_MAX - 1
+    assert len(calls) < 7000
 
 
 @pytest.mark.parametrize("pop", ["'LPOP', KEYS[1]", "'LMOVE', KEYS[1], KEYS[2], 'LEFT', 'RIGHT'"])
