@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.routing import BUSY_SHARD
-from raftkv.commands.slots import slots_of, writes_all_shards
+from raftkv.commands.slots import READS_ALL_KEYS, slots_of, writes_all_shards
 from raftkv.errors import SESSIONS_FULL, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
@@ -41,22 +41,28 @@ def first_slot_in(queue: list[ResolvedCommand], slot_of: SlotOf) -> int | None:
     return next(iter(_slots_in(queue, slot_of)), None)
 
 
-def _flushes(queue: list[ResolvedCommand]) -> bool:
-    return any(writes_all_shards(item.command) for item in queue)
+def _uses_all_keys(command: Command) -> bool:
+    return writes_all_shards(command) or command.name in READS_ALL_KEYS
+
+
+def _needs_all_shards(queue: list[ResolvedCommand]) -> bool:
+    return any(_uses_all_keys(item.command) for item in queue)
 
 
 def needs_shard(queue: list[ResolvedCommand]) -> bool:
-    """Return whether a transaction has keys, a flush or a script. Only a relayed script is kept from taking one shard's
-    keys for all keys.
+    """Return whether a transaction has keys, a command for all keys or a script. Only a relayed script is kept from taking
+    one shard's keys for all keys.
     """
-    return _flushes(queue) or any(keys_in(item.command, item.argv) or item.argv[0].upper() in SCRIPTS for item in queue)
+    return _needs_all_shards(queue) or any(
+        keys_in(item.command, item.argv) or item.argv[0].upper() in SCRIPTS for item in queue
+    )
 
 
 def check_queued(command: Command, *, eventual: bool) -> None:
     """Raise CommandError for a command that no transaction can hold."""
     name = command.full_name
-    reads_all_shards = spanning_handler(name, eventual=eventual) is not None and not writes_all_shards(command)
-    if (reads_all_shards and command.routing is not BUSY_SHARD) or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
+    spans_shards = spanning_handler(name, eventual=eventual) is not None and not _uses_all_keys(command)
+    if (spans_shards and command.routing is not BUSY_SHARD) or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
         raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
 
 
@@ -134,7 +140,7 @@ class Transactions:
         """Check a transaction, and take over the watched keys. Raises CommandError."""
         client = self._client
         slots = {*_slots_in(queue, self._router.placement[client.db])}
-        if (len(slots | self._watched_slots()) > 1 or _flushes(queue)) and not client.eventual:
+        if (len(slots | self._watched_slots()) > 1 or _needs_all_shards(queue)) and not client.eventual:
             raise CrossSlotError
         check_portable(queue)
         self.last_slot = next(iter(slots), None if queue else self.last_slot)

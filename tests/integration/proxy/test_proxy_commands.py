@@ -127,10 +127,18 @@ def test_transactions(proxy, key):
     queue = [("MULTI",), ("INCR", key), ("PING",), ("SELECT", 3), ("INCRBY", key, 5), ("EXEC",), ("GET", key)]
     assert pipeline(proxy, *queue)[-2:] == [[1, "PONG", "OK", 5], b"5"]
     assert pipeline(proxy, ("MULTI",), ("ECHO", "a"), ("EXEC",))[-1] == [b"a"]
-    replies = pipeline(proxy, ("MULTI",), ("DEL", key), ("DBSIZE",), ("EXEC",), ("GET", key))
-    assert replies[2].startswith("ERR DBSIZE cannot run inside a transaction")
+    replies = pipeline(proxy, ("MULTI",), ("DEL", key), ("TS.QUERYINDEX", "a=b"), ("EXEC",), ("GET", key))
+    assert replies[2].startswith("ERR TS.QUERYINDEX cannot run inside a transaction")
     assert replies[3].startswith("EXECABORT")
     assert replies[4] == b"5"
+
+
+def test_a_transaction_lists_the_keys_of_all_shards(sharded, proxy):
+    one, other = (sharded.key_in(shard).encode() for shard in (0, 1))
+    queue = [("SET", one, 1), ("DBSIZE",), ("SET", other, 1), ("KEYS", "*"), ("DEL", one), ("RANDOMKEY",)]
+    _, size, _, keys, _, chosen = pipeline(proxy, ("MULTI",), *queue, ("EXEC",))[-1]
+    assert (size, sorted(keys), chosen) == (1, sorted([one, other]), other)
+    assert pipeline(proxy, ("MULTI",), ("SCAN", 0, "COUNT", 100_000), ("EXEC",))[-1] == [[b"0", [other]]]
 
 
 def test_watch(sharded, proxy, other, key):

@@ -11,7 +11,7 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
-from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, writes_all_shards, writes_prefix
+from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS, data_command, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import SORTS, reads_other_slots
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import key_modes
@@ -58,9 +58,14 @@ class Call:
         return self.unwrapped[0].upper() in SCRIPTS
 
     @property
+    def lists_keys(self) -> bool:
+        """Whether it reads the names of all keys, as KEYS and DBSIZE do."""
+        return self.command is not None and self.command.name in READS_ALL_KEYS
+
+    @property
     def finds_keys(self) -> bool:
         """Whether it may use keys that it does not name."""
-        return self.is_script or (self.command is not None and self.command.name in SORTS)
+        return self.is_script or self.lists_keys or (self.command is not None and self.command.name in SORTS)
 
     def key_modes(self) -> list[tuple[bytes, str]]:
         """Return its keys, each with RO, RW, OW or RM (:mod:`raftkv.commands.key_specs`)."""
@@ -118,6 +123,8 @@ class Resolver:
         unwrapped = unwrap_script(argv)
         command = lookup(unwrapped)
         keys = command.keys_of(unwrapped)
+        if command.name in READS_ALL_KEYS:
+            return Call(database, argv, command, keys, sorted(self._shards))
         if not keys:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None

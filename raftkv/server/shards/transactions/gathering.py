@@ -21,6 +21,11 @@ def check_computable(call: Call) -> None:
     """Raise UnsupportedError if a call needs more than the present values of the keys that it names."""
     command = call.command
     assert command is not None
+    if call.lists_keys:
+        raise UnsupportedError(
+            f"{command.name} can be part of a transaction only when every shard has cluster version 11; nothing was "
+            "done. Send it on its own"
+        )
     if command.group in {"history", "search"} or command.reads_any_key(call.unwrapped):
         raise UnsupportedError(
             f"this {command.full_name} needs more than the values of its keys, so it cannot be used together with keys "

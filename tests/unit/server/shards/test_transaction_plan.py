@@ -267,7 +267,7 @@ def test_a_script_that_flushes_does_nothing(cluster, name):
 @pytest.mark.parametrize(
     ("lines", "remedy"),
     [
-        (["GET a", "KEYS *"], "on its own"),
+        (["GET a", "TS.QUERYINDEX a=b"], "on its own"),
         (["GET a", "SCRIPT FLUSH"], "on its own"),
         (["GET a", "HISTORY.REVERT TIME 1 PREFIX a"], "on its own"),
         (["FLUSHDB", "RENAME a b"], "on its own"),
@@ -279,6 +279,12 @@ def test_a_script_that_flushes_does_nothing(cluster, name):
 )
 def test_what_cannot_be_supported_is_refused_with_a_remedy(cluster, lines, remedy):
     assert remedy in refusal(cluster, *lines)
+
+
+def test_a_transaction_counts_all_keys_unless_a_shard_is_old():
+    lines = "MSET a 1 b 1 c 1", "DBSIZE", "DEL a", "DBSIZE"
+    assert PlannedCluster().run(*lines) == b"*4\r\n+OK\r\n:3\r\n:1\r\n:2\r\n"
+    assert "on its own" in refusal(PlannedCluster(is_old=True), *lines)
 
 
 def test_a_series_with_a_compaction_rule_stays_on_its_shard(cluster):
