@@ -144,10 +144,6 @@ class Resolver:
             return Call(database, argv, command, keys, shards)
         if shards.count(shards[0]) == len(shards):
             return Call(database, argv, command, keys, shards, Split([(shards[0], argv)]))
-        if command.group == "stream" and len(set(keys)) < len(keys):  # splitting would evade the limit on repeats
-            raise UnsupportedError(
-                f"{command.name} cannot name a stream twice if its streams are on several shards; nothing was done"
-            )
         return Call(database, argv, command, keys, shards, split(command, argv, shards))
 
     def _shards_without_keys(self, command: Command) -> list[int]:

@@ -273,12 +273,21 @@ def test_a_script_that_flushes_does_nothing(cluster, name):
         (["FLUSHDB", "RENAME a b"], "on its own"),
         (["HISTORY.AT TIME 1 SUNION a b"], "hash tag"),
         (["TS.CREATERULE a d AGGREGATION avg 10"], "hash tag"),
-        (["XREAD STREAMS a b a 0 0 0"], "twice"),
         (["FLUSHDB", "EVAL return 2 a b"], "on its own"),
     ],
 )
 def test_what_cannot_be_supported_is_refused_with_a_remedy(cluster, lines, remedy):
     assert remedy in refusal(cluster, *lines)
+
+
+@pytest.mark.parametrize(("read", "after"), [("XREAD", "0"), ("XREADGROUP GROUP g c", ">")])
+def test_a_stream_may_be_named_twice(cluster, read, after):
+    single, lines = PlannedCluster(lambda _slot: 0), ["XADD a 1 f v", "XADD a 2 f v", "XADD b 1 f v"]
+    for line in *lines, "XGROUP CREATE a g 0", "XGROUP CREATE b g 0":
+        assert cluster.run(line) == single.run(line)
+    line = f"{read} COUNT 1 STREAMS a b a {after} {after} {after}"
+    assert (reply := cluster.run(line)) == single.run(line)
+    assert reply.startswith(b"*3\r\n")
 
 
 def test_a_transaction_counts_all_keys_unless_a_shard_is_old():

@@ -33,7 +33,7 @@ NOT_COMPARABLE = {
     "MEMORY",
 }
 """The others describe how a value is stored."""
-REFUSED = {"TS.CREATERULE", "TS.DELETERULE", "HISTORY.AT", "HISTORY.REVERT"}
+REFUSED = {"FT.DEL", "TS.CREATERULE", "TS.DELETERULE", "HISTORY.AT", "HISTORY.REVERT"}
 WITH_KEYS = [
     command
     for command in data_commands()
@@ -81,7 +81,6 @@ HOOKS = [
     as_unrestricted(b"HOOK.ADD audit * AFTER audit".split()),
     as_unrestricted(b"HOOK.ADD sometimes *s* BEFORE sometimes".split()),
 ]
-REFUSALS = ("needs more than the values of its keys", "cannot name a stream twice")
 
 
 class Comparison:
@@ -134,10 +133,9 @@ class Comparison:
                 Transaction(0, commands, proto, is_multi), delay_ms, has_left_slots=leaves_slots
             )
         except CommandError as error:
-            if error.code == "EXECABORT":
-                assert execute(self.single, self.cluster.now_ms, 0, commands).code == "EXECABORT", commands
-            elif not any(text in str(error) for text in REFUSALS):
+            if error.code != "EXECABORT":
                 raise
+            assert execute(self.single, self.cluster.now_ms, 0, commands).code == "EXECABORT", commands
             return
         expected = execute(self.single, self.cluster.now_ms, 0, commands)
         assert reply == encode(expected if is_multi else expected[0], proto), commands
