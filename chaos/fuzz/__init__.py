@@ -7,7 +7,7 @@ Generation depends only on the seed, never on replies, so any subset of a case c
 * ``lua`` and ``payloads`` generate scripts and RESTORE payloads;
 * ``cases`` arranges calls into log entries.
 
-``modes`` lists the ways to run a case: ``replicated``, ``single``, ``eventual``, ``sharded``, ``tiered``,
-``extensions`` and ``processes``. ``checks``, ``spilling`` and ``oracles`` hold their assertions, ``shrink`` minimises a
-failing case and ``search`` runs the seeds.
+``modes`` lists the ways to run a case: ``replicated``, ``single``, ``eventual``, ``sharded``, ``proxy``,
+``tiered``, ``extensions`` and ``processes``. ``checks``, ``spilling`` and ``oracles`` hold their assertions, ``shrink``
+minimises a failing case and ``search`` runs the seeds.
 """

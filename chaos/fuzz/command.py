@@ -26,6 +26,7 @@ def fuzz(
             metavar="NAME",
             help="replicated: four replicas of one log; single: one command at a time; eventual: an eventual database; "
             "mixed: those three in turn; sharded: two shards with moving slots; "
+            "proxy: the proxy ports of three real shards against an unsharded node; "
             "tiered: every value spilled after every command; "
             "extensions: what history, branches, hooks and schemas promise; "
             "permissions: what a restricted user can read and change; "

@@ -41,7 +41,8 @@ SCRIPTS: Final = tuple(text.encode() for text in (*_BODIES, *(head + _BODIES[1] 
 SHAS: Final = (*(sha1(text).hexdigest().encode() for text in SCRIPTS), *LOCK_SCRIPTS)  # noqa: S324 -- Redis identifies scripts by SHA-1
 
 
-def _library(name: str, functions: dict[str, str], flags: str = "") -> bytes:
+def library(name: str, functions: dict[str, str], flags: str = "") -> bytes:
+    """Return the source of a library, given the body of each function."""
     lines = [
         f"redis.register_function{{function_name='{function}', callback=function(KEYS, ARGV) {body} end, flags={{{flags}}}}}"
         for function, body in functions.items()
@@ -50,9 +51,9 @@ def _library(name: str, functions: dict[str, str], flags: str = "") -> bytes:
 
 
 LIBRARIES: Final = (
-    _library("writes", {"f": _BODIES[0], "g": _BODIES[3]}),
-    _library("reads", {"r": _BODIES[1]}, "'no-writes'"),
-    _library("other", {"Other": _BODIES[4]}, "'allow-oom'"),
+    library("writes", {"f": _BODIES[0], "g": _BODIES[3]}),
+    library("reads", {"r": _BODIES[1]}, "'no-writes'"),
+    library("other", {"Other": _BODIES[4]}, "'allow-oom'"),
 )
 LIBRARY_NAMES: Final = (b"writes", b"reads", b"other")
 FUNCTIONS: Final = (b"f", b"g", b"r", b"r", b"Other", b"F")
@@ -77,7 +78,7 @@ _HOOKS: Final = {
     "tally": f"redis.call('INCR', '{TALLY_PREFIX.decode()}' .. KEYS[1])",
 }
 """A function for each phase: CHECK, BEFORE and AFTER."""
-HOOK_LIBRARY: Final = _library("hooks", _HOOKS)
+HOOK_LIBRARY: Final = library("hooks", _HOOKS)
 HOOK_FUNCTIONS: Final = tuple(name.encode() for name in _HOOKS)
 
 _VALUES: Final = (
@@ -228,5 +229,5 @@ def unusual_script(rng: Random, legacy: bool) -> bytes:
 def unusual_library(rng: Random, legacy: bool) -> bytes:
     """Generate a library with an unusual function body, or with unusual arguments to ``register_function``."""
     if legacy or rng.random() < 0.7:
-        return _library("other", {"Other": _statement(rng, legacy)})
+        return library("other", {"Other": _statement(rng, legacy)})
     return f"#!lua name=other\nredis.register_function({_expression(rng, 1)}, {_expression(rng, 1)})".encode()

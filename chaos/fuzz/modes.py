@@ -9,7 +9,18 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from chaos.fuzz import eventual, extensions, permissions, processes, replicated, sharded, single, tiered
+from chaos.fuzz import (
+    eventual,
+    extensions,
+    permissions,
+    processes,
+    proxy,
+    proxy_cases,
+    replicated,
+    sharded,
+    single,
+    tiered,
+)
 from chaos.fuzz.cases import CaseGenerator, Step
 from chaos.fuzz.checks import CheckError
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
@@ -23,6 +34,7 @@ _RUNNERS: Final = {
     "single": single.run,
     "eventual": eventual.run,
     "sharded": sharded.run,
+    "proxy": proxy.run,
     "tiered": tiered.run,
     "extensions": extensions.run,
     "permissions": permissions.run,
@@ -65,6 +77,8 @@ class Case(NamedTuple):
         rng = Random(f"{self.mode}/{self.seed}")  # noqa: S311 -- seeded on purpose
         if self.mode == "permissions":
             return permissions.steps_of(rng, self.length)
+        if self.mode == "proxy":
+            return proxy_cases.steps_of(rng, self.length)
         without = tuple(NOT_EVENTUAL_GROUPS) if self.mode == "eventual" else ()
         extended = self.mode == "extensions" or self.seed % EXTENDED_EVERY == 0
         generator = CaseGenerator(rng, without=without, extended=extended)

@@ -1,0 +1,85 @@
+"""The fuzzer finds no difference between three shards and an unsharded node, unless one is injected."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import closing
+
+import pytest
+
+from chaos.fuzz import proxy, search
+from chaos.fuzz.arguments import START_MS
+from chaos.fuzz.cases import Step, group_of
+from chaos.fuzz.checks import CheckError
+from chaos.fuzz.modes import Case
+from chaos.fuzz.proxy_target import Target
+from chaos.patches import Patch
+from raftkv.machine.batch import PLAIN, TXN
+from raftkv.versions import LATEST
+from tests.injected.shard_differences import differ_on_request
+from tests.repetition import scaled, soak_after
+
+LIBRARY = b"#!lua name=failing\nredis.register_function('fail', function() error('failed') end)"
+
+
+@pytest.fixture(scope="module")
+def switch(tmp_path_factory):
+    """The file that names the injected bug, if it exists."""
+    return tmp_path_factory.mktemp("fuzz") / "bug"
+
+
+@pytest.fixture(scope="module")
+def running(switch):
+    with closing(Target(Patch.of(differ_on_request, str(switch)))) as target:
+        yield target
+
+
+@pytest.fixture
+def target(running, switch, monkeypatch):
+    monkeypatch.setattr(proxy, "_shared_target", lambda: running)
+    yield running
+    switch.unlink(missing_ok=True)
+
+
+@pytest.mark.usefixtures("target")
+@pytest.mark.parametrize("seed", soak_after(2, range(1, 3 + scaled(8))))
+def test_shards_behave_like_one_node(seed):
+    case = Case("proxy", seed, 150 if seed <= 2 else 1000)
+    failure = case.failure(case.steps())
+    assert failure is None, search.report(case, failure, 60)
+
+
+@pytest.mark.parametrize(
+    ("bug", "kind"),
+    [
+        ("reply", f"{proxy.REPLY} (MGET)"),
+        ("refusal", f"{proxy.REPLY} (EXEC)"),
+        ("deadline", f"{proxy.STATE} (PEXPIRETIME)"),
+        ("event", proxy.EVENTS),
+        ("hook error", proxy.HOOK_ERRORS),
+    ],
+)
+def test_an_injected_difference_is_found(target, switch, bug, kind):
+    first, second, _ = (b"{%b}" % marker for marker in target.markers)
+    hook = [[b"FUNCTION", b"LOAD", LIBRARY], [b"HOOK.ADD", b"h", b"*hooked", b"AFTER", b"fail"]]
+    groups = [
+        group_of(PLAIN, 0, [*hook, [b"SET", first, b"1", b"EX", b"100"], [b"SET", second + b"hooked", b"1"]]),
+        group_of(TXN, 0, [[b"MGET", first, second], [b"RENAME", first, second]]),
+    ]
+    steps = [Step(at, START_MS, LATEST, [group]) for at, group in enumerate(groups)]
+    proxy.compare(target, steps)
+    switch.write_text(bug)
+    with pytest.raises(CheckError) as raised:
+        proxy.compare(target, steps)
+    assert raised.value.kind == kind
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("target")
+def test_a_generated_case_finds_a_difference_and_is_shrunk(switch):
+    switch.write_text("event")
+    case = Case("proxy", 1, 150)
+    *lines, replay = search.report(case, case.failure(case.steps()), 150).splitlines()
+    assert proxy.EVENTS in lines[0]
+    assert len(lines) < 15
+    assert shlex.split(replay)[:7] == ["replay:", "raftkv", "fuzz", "--mode", "proxy", "--seeds", "1"]
