@@ -144,16 +144,16 @@ def test_a_lagging_node_never_takes_its_shard_for_all_keys(make_sharded):
 def test_a_transaction_that_is_queued_before_the_first_shard_never_covers_one_shard(make_sharded):
     sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
     port = sharded.proxy_ports[0][0]
-    spanning = [["DBSIZE"], ["KEYS", "*"], ["FT.CREATE", "i", "SCHEMA", "t", "TAG"]]
+    spanning = [["TS.QUERYINDEX", "a=b"], ["FT.CREATE", "i", "SCHEMA", "t", "TAG"]]
     with ExitStack() as stack:
-        plain, script, flush, *others = wires = [stack.enter_context(Wire(port)) for _ in range(3 + len(spanning))]
+        plain, script, size, flush, *others = wires = [stack.enter_context(Wire(port)) for _ in range(4 + len(spanning))]
         plain.do("MSET", *(word for number in range(100) for word in (number, number)))
-        queued = [["INCR", 7], ["EVAL", "return redis.call('DBSIZE')", 0], ["FLUSHALL"], *spanning]
+        queued = [["INCR", 7], ["EVAL", "return redis.call('DBSIZE')", 0], ["DBSIZE"], ["FLUSHALL"], *spanning]
         for wire, argv in zip(wires, queued, strict=True):
             assert (wire.do("MULTI"), wire.do(*argv)) == (OK, ("simple", "QUEUED"))
         sharded.add(1)
         assert plain.do("EXEC") == ("array", [("integer", 8)])
-        assert script.do("EXEC") == ("array", [("integer", 100)])
+        assert script.do("EXEC") == size.do("EXEC") == ("array", [("integer", 100)])
         assert [str(wire.do("EXEC")[1])[:9] for wire in others] == ["EXECABORT"] * len(spanning)
         assert plain.do("DBSIZE") == ("integer", 100)
         assert flush.do("EXEC") == ("array", [OK])
