@@ -25,6 +25,8 @@ KNOWN_DIFFERENCES: Final = {
     "FT.DEL": "it is refused in a script that uses several shards",
     "compaction rules": "a rule cannot link two slots, and its series cannot be used with keys of other shards",
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
+    "flushes": "they drop the search indexes of a node, but not those of shards",
+    "SWAPDB": "it is refused unless both databases have the same indexes",
     "branches": "they are refused",
 }
 """What is not generated, because shards still differ in it. The names are those of :meth:`_Calls._features`."""
@@ -159,6 +161,8 @@ class _Calls(Generator):
             yield "dropping an index with its keys"
         if command.full_name in {"FUNCTION LOAD", "FUNCTION RESTORE", "FUNCTION DELETE"} and b"REPLACE" not in argv:
             yield "repeated changes of functions"
+        if command.name in {"FLUSHALL", "FLUSHDB", "CLEAR"}:
+            yield "flushes"
         if command.name in {"TS.CREATERULE", "TS.DELETERULE"}:
             yield "compaction rules"
         if command.name == "FT.HYBRID" or not {b"WITHSCORES", b"ADDSCORES"}.isdisjoint(argv if not keys else ()):
@@ -258,7 +262,7 @@ class _Case:
         for argv in rng.sample([*_MOVES, *_COMPUTED.get(key, ()) * 2], 2):
             yield [[key if word == b"@" else word for word in argv]]
         if (elements, size) == _HUGE:  # they would slow down the rest of the case
-            yield [[b"FLUSHALL"], *chain(*_DATA)]
+            yield [[b"DEL", key, b"moved", *b"{t}list {t}set lex bits".split()], *chain(*_DATA)]
 
     def requests(self) -> Iterator[list[Group]]:
         """Yield the requests of each step, without end."""

@@ -146,7 +146,9 @@ def test_a_transaction_that_is_queued_before_the_first_shard_never_covers_one_sh
     port = sharded.proxy_ports[0][0]
     spanning = [["TS.QUERYINDEX", "a=b"], ["FT.CREATE", "i", "SCHEMA", "t", "TAG"]]
     with ExitStack() as stack:
-        plain, script, size, flush, *others = wires = [stack.enter_context(Wire(port)) for _ in range(4 + len(spanning))]
+        plain, script, size, flush, *others = wires = [
+            stack.enter_context(Wire(port)) for _ in range(4 + len(spanning))
+        ]
         plain.do("MSET", *(word for number in range(100) for word in (number, number)))
         queued = [["INCR", 7], ["EVAL", "return redis.call('DBSIZE')", 0], ["DBSIZE"], ["FLUSHALL"], *spanning]
         for wire, argv in zip(wires, queued, strict=True):
