@@ -479,6 +479,8 @@ class Policy:
         ``is_queueing`` means that a command inside MULTI got the error, so that the session was not consulted.
         """
         code = reply.code
+        # A node that is unsharded again lets a command block in its log, and refuses it at the next add.
+        may_be_outdated = not request.whole_keyspace or (request.block_s > 0 and not request.has_left_slots)
         if code in _REFUSED and (request.in_doubt or _TOO_LARGE not in reply.message):
             budget.last_error = reply
             self._redirected(shard, request, reply, address)
@@ -486,12 +488,12 @@ class Policy:
             is_from_session = not is_queueing and (code == "MOVED" or not request.whole_keyspace)
             if self.topology.sharded and is_from_session and is_stored_refusal(reply):
                 request.start_anew_after(Failure.STORED_REFUSAL)
-        elif code == "CROSSSLOT" and not request.whole_keyspace and request.may_have_crossed_slots:
+        elif code == "CROSSSLOT" and may_be_outdated and request.may_have_crossed_slots:
             budget.last_error = reply  # the cluster is sharded now, or has lost a rule; any session has stored this
             shard.setbacks += 1
             shard.nodes.check_soon()
             request.start_anew_after(Failure.STORED_REFUSAL)
-            request.whole_keyspace = True
+            request.whole_keyspace, request.has_left_slots = True, request.whole_keyspace
         elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.has_left_slots and request.may_cross_slots:
             budget.last_error = reply  # any session has stored this refusal too
             request.start_anew_after(Failure.STORED_REFUSAL)

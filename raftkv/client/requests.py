@@ -95,7 +95,7 @@ class Request(Delivery):
     joined: tuple[Request, Sequence[Request]] | None = None
     """The unfinished RAFT.PIPELINE that begins with this request, and all that it stands for."""
     has_left_slots: bool = False
-    """Whether a shard has rolled it back, because a script or a hook needs other slots."""
+    """Whether a shard has found, while running it, that it needs other slots, as a script or a hook may."""
     names_attempt: bool = False
     """Whether FIRST or RETRY takes the place of ALL, as it may for a blocking command in a session."""
     spans_shards: bool = False

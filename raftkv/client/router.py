@@ -93,7 +93,7 @@ class Router:
             elif at + 1 == len(requests):
                 yield from self._run_alone(first)
             elif topology.orders_pipelines and not (is_stale or topology.eventual):
-                yield from self._run_in_order(requests[at : at + JOINED_MAX])
+                yield from self._run_in_order([item for item in requests[at : at + JOINED_MAX] if not item.done])
             elif self._runs_alone(first):
                 yield from self._run_alone(first)
             else:

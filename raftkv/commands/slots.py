@@ -143,7 +143,7 @@ def _is_confined(prefix: bytes, slot: int | None, placed: PlacedPrefixes) -> boo
     return has_tag and key_slot(prefix) == slot
 
 
-def leaves_slot(pattern: bytes, key: bytes, placed: PlacedPrefixes = ()) -> bool:
+def leaves_slot(pattern: bytes, key: bytes, placed: PlacedPrefixes) -> bool:
     """Return whether a pattern of SORT can form a key outside the slot of ``key``."""
     prefix, star, _ = pattern.partition(b"\0")[0].partition(b"*")
     return bool(star) and not _is_confined(prefix, slot_function(placed, key_slot)(key), placed)

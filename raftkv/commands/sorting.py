@@ -25,6 +25,7 @@ from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError, LimitError, WrongTypeError
 from raftkv.fast import ListValue
 from raftkv.protocol.replies import Reply
+from raftkv.protocol.slots import PlacedPrefixes
 from raftkv.rules import versioned
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import type_name
@@ -102,11 +103,11 @@ def _reads_other_keys(argv: Argv) -> bool:
     return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _option_pairs(argv))
 
 
-def reads_other_slots(called: Command | None, argv: Argv) -> bool:
+def reads_other_slots(called: Command | None, argv: Argv, placed: PlacedPrefixes) -> bool:
     """Return whether a call is a SORT whose patterns can form keys outside the slot of the sorted key."""
     if called is None or called.name not in SORTS:
         return False
-    return any(word in {b"BY", b"GET"} and leaves_slot(value, argv[1]) for word, value in _option_pairs(argv))
+    return any(word in {b"BY", b"GET"} and leaves_slot(value, argv[1], placed) for word, value in _option_pairs(argv))
 
 
 def pattern_keys(ctx: Context, argv: Argv) -> Iterator[bytes]:

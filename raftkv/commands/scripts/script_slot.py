@@ -30,6 +30,7 @@ from raftkv.commands.unlocked_reads import UnlockedReads
 from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError, LimitError, RefusedError, ScriptEndError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
+from raftkv.protocol.slots import PlacedPrefixes
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.placement import Placement
@@ -60,12 +61,8 @@ class ScriptSlot:
 
     def begin(self, ctx: Context, keys: Sequence[bytes], *, is_hook: bool) -> None:
         """Start a script whose declared keys the shard has accepted."""
-        self._via_proxy, self._may_refuse, self.refused, states = (
-            ctx.via_proxy,
-            not ctx.in_transaction,
-            None,
-            self.states,
-        )
+        self._via_proxy, self._may_refuse = ctx.via_proxy, not ctx.in_transaction
+        self.refused, states = None, self.states
         self._database, self._slot_of = ctx.db_index, ctx.keyspace.placement[ctx.db_index]  # SELECT keeps the slots
         self.left, self._is_hook = None, is_hook
         for slot in self._slots:
@@ -105,7 +102,7 @@ class ScriptSlot:
         is_outside = any(self.states[slot] != OWNED for slot in slots)
         if is_outside and reads is None and _is_still_whole(keyspace, slots, version):
             return
-        if is_outside or _sorts_by_other_slots(command, argv, version):
+        if is_outside or _sorts_by_other_slots(command, argv, keyspace.placement.prefixes_in(self._database), version):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
             raise self._leave(f"Script attempted to access keys that do not hash to the same slot; {remedy}", version)
 
@@ -165,8 +162,8 @@ def _hooks_see_all_keys(_version: int) -> bool:
 
 
 @versioned
-def _sorts_by_other_slots(command: Command | None, argv: Argv, _version: int) -> bool:
-    return reads_other_slots(command, argv)
+def _sorts_by_other_slots(command: Command | None, argv: Argv, placed: PlacedPrefixes, _version: int) -> bool:
+    return reads_other_slots(command, argv, placed)
 
 
 def needs_other_slots(reply: bytes) -> bool:

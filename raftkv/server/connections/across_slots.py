@@ -41,8 +41,9 @@ def can_reach_any_key(_version: int) -> bool:
 
 def spans_slots(node: ConnectionHost, database: int, queue: Sequence[ResolvedCommand]) -> bool:
     """Return whether commands may use the keys of several slots."""
+    placed = node.machine.keyspace.placement.prefixes_in(database)
     if can_reach_any_key(node.machine.cluster_version) and any(
-        item.argv[0].upper() in SCRIPTS or reads_other_slots(item.command, item.argv) for item in queue
+        item.argv[0].upper() in SCRIPTS or reads_other_slots(item.command, item.argv, placed) for item in queue
     ):
         return True
     if any(item.command.scope == "data" and writes_all_shards(item.command) for item in queue):

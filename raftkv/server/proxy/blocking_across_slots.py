@@ -16,6 +16,8 @@ from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
 from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.machine.blocked_clients import NO_LOCK
+from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.rules import versioned
@@ -30,6 +32,7 @@ RETRY_S: Final = 0.1
 PROBE_S: Final = 0.02
 CONTENDED_S: Final = 1.0
 """After its timeout, a command probes keys that keep changing for this long, and then locks them."""
+_CROSSSLOT: Final = f"-{CrossSlotError.code} ".encode()
 _NOT_NOW: Final = tuple(b"-%b " % error.code.encode() for error in (BusyError, NoLeaderError))
 
 
@@ -110,6 +113,9 @@ class BlockedAcrossSlots(BlockedCommand):
         assert blocking is not None
         keys = blocking.keys(argv)
         async for _ in self._router.attempts():
+            is_alone = len(self._router.shards()) == 1  # once it is unsharded, it takes any keys but no locks
+            if is_alone and not (reply := await self._run_in_slot(argv, NO_LOCK)).startswith(_CROSSSLOT):
+                return reply
             key, found, reply = await find_first_key(node, user, context.db, argv, found), None, nil
             if key is None:
                 return nil

@@ -16,7 +16,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv
 from raftkv.commands.routing import EVENTUAL
 from raftkv.commands.scripts.script_slot import needs_other_slots
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
@@ -193,7 +193,10 @@ class ProxyDispatcher(Dispatcher):
 
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
         pinned, self._pinned = self._pinned, None
-        is_refused_here = isinstance(value, RaftKVError) and value.code == CrossSlotError.code
+        is_refused_here = isinstance(value, RaftKVError) and (
+            value.code == CrossSlotError.code
+            or (self.node.shards.enabled and value.message.endswith(NEEDS_OTHER_SLOTS))
+        )
         if isinstance(value, MovedError) or (is_refused_here and resolved.command.blocking is not None):
             # It blocked before the cluster was sharded.
             self.connection.put_back([pinned or resolved.argv], None, None if pinned else resolved)

@@ -26,7 +26,7 @@ from raftkv.machine.packed import pack
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.stepper import SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.protocol.slots import SlotOf
+from raftkv.protocol.slots import PlacedPrefixes, SlotOf
 from raftkv.server.client_state import LINEARIZABLE, SOCKET_BYTES, Client, PendingRequest, ResolvedCommand, resolve
 from raftkv.server.commands.slots import orders_pipelines
 from raftkv.server.connections import can_reach_any_key, transact
@@ -112,8 +112,10 @@ class Pipeline:
         self._router, self._client = router, client
         self._is_eventual = eventual = router.is_eventual(sender.context.db)
         reaches_any_key = can_reach_any_key(router.node.machine.cluster_version)
-        slot_of = router.placement[sender.context.db]
-        self._steps = [_Step(argv, slot_of, eventual=eventual, reaches_any_key=reaches_any_key) for argv in commands]
+        slot_of, placed = router.placement[sender.context.db], router.placement.prefixes_in(sender.context.db)
+        self._steps = [
+            _Step(argv, slot_of, placed, eventual=eventual, reaches_any_key=reaches_any_key) for argv in commands
+        ]
         writes = any(step.writes for step in self._steps)
         self._is_ordered = len(commands) > 1 and keeps_order(router, sender, writes=writes)
         consistency = LINEARIZABLE if self._is_ordered else sender.context.consistency
@@ -282,7 +284,9 @@ class _Step:
 
     __slots__ = ("argv", "authorized", "handler", "name", "slot", "spans_slots", "writes")
 
-    def __init__(self, argv: Argv, slot_of: SlotOf, *, eventual: bool, reaches_any_key: bool) -> None:
+    def __init__(
+        self, argv: Argv, slot_of: SlotOf, placed: PlacedPrefixes, *, eventual: bool, reaches_any_key: bool
+    ) -> None:
         self.authorized = argv
         self.argv = script = unwrap_script(argv)  # the shard attaches the user's permissions itself
         self.name = script[0].upper()
@@ -295,6 +299,6 @@ class _Step:
             self.slot, self.writes = next(map(slot_of, keys), None), resolved.command.write
             spans_slots = any(slot_of(key) != self.slot for key in keys) or writes_prefix(resolved.command, script)
             if reaches_any_key and not eventual:
-                spans_slots = spans_slots or reads_other_slots(resolved.command, script)
+                spans_slots = spans_slots or reads_other_slots(resolved.command, script, placed)
             if spans_slots and not eventual:
                 self.spans_slots, self.handler = True, None

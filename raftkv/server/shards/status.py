@@ -37,6 +37,8 @@ async def cluster_status(
     while numbers := [shard.number for shard in view.shards() if shard.number not in answers]:
         answers.update(zip(numbers, await gather(replica.call_later, map(gossip.describe, numbers)), strict=True))
     directory, ranges = view.directory, view.ranges()
+    if replica.state.number is None:  # rules then change without the directory
+        directory = replace(directory, placement=replica.machine.keyspace.placement.rules)
     reports = [answer.report for answer in answers.values() if isinstance(answer, Description)]
     shards = [
         _shard(shard, ranges, answers.get(shard.number), unreachable)

@@ -160,9 +160,9 @@ def test_a_write_that_no_member_answers_has_an_unknown_outcome(make_sharded):
         assert proxy.request("INCR", there) == 1
         sharded[1].pause(0)
         proxy.send(encode(("INCR", there)) + encode(("INCR", here)))
-        wait_until(lambda: bystander.request("GET", here) == b"1", "the other shard serves")
+        assert bystander.request("INCR", here) == 1
         assert proxy.read().startswith("UNKNOWN")
-        assert proxy.read() == 1
+        assert proxy.read().startswith("TRYAGAIN an earlier command of this pipeline has failed")
         sharded[1].kill(0)
         assert proxy.call("INCR", there).startswith("CLUSTERDOWN the proxy cannot reach shard 1")
         assert proxy.call("FLUSHDB").startswith("CLUSTERDOWN shard 1 has no reachable leader")

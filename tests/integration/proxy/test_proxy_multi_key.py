@@ -118,10 +118,23 @@ def test_a_script_across_shards_has_the_permissions_of_its_user(proxy, other, ke
 
 
 def test_a_refused_command_leaves_its_keys_unchanged_and_unlocked(proxy, keys):
-    proxy.request("SETRANGE", keys[0], VALUE_BYTES_MAX, "x")
+    rollup = b"{%b}rollup" % keys[0]
+    for argv in (
+        ["TS.CREATE", keys[0]],
+        ["TS.CREATE", rollup],
+        ["TS.CREATERULE", keys[0], rollup, "AGGREGATION", "avg", 9],
+    ):
+        proxy.request(*argv)
     assert "hash tag" in proxy.call("RENAME", *keys)
     assert "hash tag" in proxy.call("EVAL", SAME_AS_ARGV, 0, "RENAME", *keys)
     assert proxy.request("DEL", *keys) == 1
+
+
+def test_a_large_value_is_renamed_across_shards(proxy, keys):
+    proxy.request("SETRANGE", keys[0], VALUE_BYTES_MAX, "x")
+    proxy.request("RENAME", *keys)
+    proxy.request("EVAL", SAME_AS_ARGV, 0, "RENAME", *keys[::-1])
+    assert [proxy.request("STRLEN", key) for key in keys] == [VALUE_BYTES_MAX + 1, 0]
 
 
 def test_a_transaction_across_shards_cannot_reach_an_eventual_database(proxy, keys):

@@ -139,6 +139,16 @@ def test_fencing_tokens_rise_although_a_client_does_not_know_the_shards_yet(make
         assert [db.eval("return #KEYS", 2, "rq:a", "rq:a:fence", 1, 2) for db in (proxy, client)] == [2, 2]
 
 
+def test_a_pattern_of_sort_leaves_the_slot_of_its_hash_tag_under_a_rule(make_sharded):
+    sharded = make_sharded(2, fsync="no", proxy=True)
+    shards(sharded, "place", "--prefix", "rq:", 1)
+    with proxy_of(sharded) as proxy:
+        proxy.rpush("{a}ids", 1)
+        proxy.set("rq:{a}1", "placed")
+        assert proxy.sort("{a}ids", get="rq:{a}*") == [b"placed"]
+        assert proxy.eval("return redis.call('SORT', KEYS[1], 'GET', 'rq:{a}*')", 1, "{a}ids") == [b"placed"]
+
+
 def test_placed_keys_are_restored_exported_and_imported(make_sharded, tmp_path):
     sharded, backup = make_sharded(2, fsync="no", proxy=True), tmp_path / "backup"
     shards(sharded, "place", "--prefix", "rq:", 1)

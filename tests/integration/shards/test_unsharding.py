@@ -11,6 +11,7 @@ from raftkv.client import RaftKV
 from tests.forks import FORKS
 from tests.integration.backups.helpers import restored, wait_archived, wait_backed_up
 from tests.integration.conftest import wait_for_version
+from tests.unit.hooks.hook_node import library
 
 DERIVED = "redis.call('INCR', ARGV[1] .. ':b') return redis.call('INCR', KEYS[1])"
 
@@ -71,7 +72,7 @@ def test_open_connections_go_on_and_regain_everything(make_sharded, tmp_path):
         changes = stack.enter_context(client.changes("watched"))
         sharded_index = port.request("RAFT.STATUS", "commit_index")[1]
         stuck_id = stuck.request("CLIENT", "ID")
-        blocked.send(b"BLPOP %b other 0\r\n" % queue.encode())
+        blocked.send(b"BLPOP other %b 0\r\n" % queue.encode())
         stuck.send(b"BLPOP never 0\r\n")
         with (lock := client.lock("lock")):
             token = lock.fencing_token
@@ -126,6 +127,26 @@ def test_open_connections_go_on_and_regain_everything(make_sharded, tmp_path):
             assert cluster.add(2)["shard"] == 2
         assert plain.request("FCALL", "f", 1, cluster.key_in(2)) == 7
         assert client.get(key) is not None
+
+
+def test_blocked_clients_wait_through_the_next_add(make_sharded):
+    cluster = make_sharded(2, spares=1, proxy=True, fsync="no", session_ttl_s=2)
+    wait_for_version(cluster[0])
+    cli(cluster, "shards", "remove", 1)
+    wait_until(lambda: not cluster.status()["enabled"], "the cluster is unsharded", 60)
+    cli(cluster, "shards", "place", "--prefix", "stays:", 0)
+    with cluster.connect_proxy() as blocked, cluster.connect_proxy() as proxy, RaftKV(cluster[0].addresses) as client:
+        proxy.request(*library("audit", note="redis.call('RPUSH', 'log', args[1])"))
+        proxy.request("HOOK.ADD", "audit", "stays:hooked", "AFTER", "note")
+        with ThreadPoolExecutor(1) as pool:
+            blocked.send(b"BLPOP stays:hooked 30\r\n")
+            moved = pool.submit(client.blmove, "stays:source", "target", 30)
+            wait_until(lambda: b"blocked_clients:2" in proxy.request("INFO", "clients"), "both wait")
+            cluster.add(2, "FORCE")
+            for key in ("stays:hooked", "stays:source"):
+                proxy.request("RPUSH", key, "job")
+            assert (blocked.read(), moved.result()) == ([b"stays:hooked", b"job"], b"job")
+        assert proxy.request("LRANGE", "log", 0, -1) == [b"RPUSH", b"BLPOP"]
 
 
 def test_it_restarts_with_shard_only_and_is_restored_alone(make_sharded, tmp_path):

@@ -140,7 +140,7 @@ class Resolver:
                 code="CROSSSLOT",
             )
         shards = [owner(slot_of(key)) for key in keys]
-        if reads_other_slots(command, unwrapped):
+        if reads_other_slots(command, unwrapped, self._placement.prefixes_in(database)):
             return Call(database, argv, command, keys, shards)
         if shards.count(shards[0]) == len(shards):
             return Call(database, argv, command, keys, shards, Split([(shards[0], argv)]))
