@@ -59,6 +59,7 @@ def test_every_stage_of_a_rolling_upgrade_under_load_can_be_restored(store, make
         wait_archived(cluster)
 
     with writing(cluster) as load:
+        wait_for_backup(cluster)  # an earlier time may not be restorable
         reach("old")
         wait_for_backup(cluster)
         wait_for_backup(cluster)  # the first may have begun before this stage

@@ -55,7 +55,7 @@ LEAST_ROLE = {
         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
         plugin.call_ro plugin.list ft.cursor|del ft.cursor|read
         raft.quarantine|help raft.quarantine|list cluster|myshardid raft.shards|help raft.shards|status raft.slots
-        raft.keyspace
+        raft.keyspace raft.pipeline
         json.arrindex json.arrlen json.debug|help json.debug|memory json.find json.get json.index|help json.index|list
         json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
