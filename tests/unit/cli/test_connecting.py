@@ -29,7 +29,9 @@ ARGUMENTS = {
     "rollback": "--to-index 1 --prefix k",
     "shards add": "{address}",
     "shards move": "0 1",
+    "shards place": "--prefix app: 0",
     "shards remove": "1",
+    "shards unplace": "--prefix app:",
 }
 
 

@@ -26,6 +26,7 @@ from tests.unit.eventual.eventual_nodes import WallClock
 from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
 from tests.unit.rollback.twins import BEGIN, ROLL_BACK, Twins, commands, in_transaction, savepoint_commands, script
 from tests.unit.server import test_readiness as readiness
+from tests.unit.server.shards import test_hooks_across_shards as across_shards
 
 pytestmark = pytest.mark.extended
 
@@ -53,6 +54,10 @@ def between(before, calls, after="DBSIZE"):
         twins.compare()
 
     return check
+
+
+def caught_across_shards(items):
+    return lambda: across_shards.test_a_refusal_that_a_script_catches_takes_back_the_writes_of_its_hooks(items)
 
 
 def first_use():
@@ -143,6 +148,8 @@ CALL_SITES = {
     "server/shards/transactions/readiness.py self._on_change": (
         readiness.test_a_pop_that_is_rolled_back_wakes_no_second_waiter
     ),
+    "server/shards/transactions/evaluation.py self._remove_effect": caught_across_shards(["a"]),
+    "server/shards/transactions/remote_values.py self.rolled_back.append": caught_across_shards(across_shards.LARGE),
     "store/database/sharing.py PROCESS_QUEUE.add": sequence("flushes"),
     "store/database/writes.py self.collections.saved()": sequence("search indexes"),
     "store/database/writes.py setattr": between("SELECT 1", "JSON.INDEX ADD c $.n"),

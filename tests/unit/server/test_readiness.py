@@ -15,6 +15,7 @@ def test_a_pop_that_is_rolled_back_wakes_no_second_waiter():
     machine, soon, woken, handlers = StateMachine(), [], [], []
     replica = SimpleNamespace(
         machine=machine,
+        state=machine.shards,
         clock=SimpleNamespace(monotonic=float),
         call_later=lambda delay_s, function: delay_s or soon.append(function),
     )

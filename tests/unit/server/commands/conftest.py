@@ -184,7 +184,7 @@ class FakeMachine:
         self.settings = KeyspaceSettings(self.memory, lambda: False)
         self.eventual: tuple[int, ...] = ()
         self.cluster_version = 3
-        self.shards = SimpleNamespace(number=None)
+        self.shards = SimpleNamespace(number=None, directory_number=None)
         self.index = 0
         self.database_count = len(self.keyspace.databases)
 

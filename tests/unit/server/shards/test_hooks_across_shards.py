@@ -116,6 +116,20 @@ def test_a_check_refuses_the_write_of_a_hook_on_another_shard(world):
         assert world.compare(["EVAL", text, 0, key])[0] == b"ok"
 
 
+@pytest.mark.parametrize("items", [["a"], LARGE])
+def test_a_refusal_that_a_script_catches_takes_back_the_writes_of_its_hooks(items):
+    world = TwinWorld()
+    world.define(["FUNCTION", "LOAD", LIBRARY])
+    world.load(["RPUSH", "audit", *items])
+    for pattern, phase, function in (
+        ("key*", "AFTER", "audit"),
+        ("key*", "AFTER", "mirror"),
+        ("checked", "CHECK", "short"),
+    ):
+        hook(world, pattern, phase, function)
+    assert world.compare(["EVAL", "redis.pcall('SET', 'key', 'long') return redis.call('INCR', 'runs')", 0]) == 1
+
+
 def test_hooks_that_set_each_other_off_meet_the_same_limit(world):
     hook(world, "key*", "AFTER", "again")
     assert "set each other off" in str(world.compare(["SET", "key", 1]))
