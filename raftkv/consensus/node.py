@@ -449,8 +449,9 @@ class RaftNode:
             return Cause.DISPUTED.error(dispute)
         if not halted and self.leader_id:  # fast path: called before every read
             return None
-        if self.replica.membership.latest.get(self.me.node_id) is None:
-            why = self.replica.membership.repairing or "this node is not a member of the cluster yet"
+        membership = self.replica.membership
+        if membership.removed or membership.latest.get(self.me.node_id) is None:  # its log may lack the removal
+            why = membership.repairing or "this node is not a member of the cluster yet"
             return NoLeaderError(halted or f"{why}; nothing was done")
         if self.replica.isolation.is_isolated and not halted:
             return Cause.WAIT_HOPELESS.error()

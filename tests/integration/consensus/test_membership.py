@@ -182,6 +182,9 @@ def test_a_dead_node_is_replaced(make_cluster, load_on):
     load.wait_acknowledged(50)
     cluster.start(dead)
     wait_halted(cluster, dead, "this node was removed from the cluster")
+    with cluster.connect(dead) as connection:  # only a peer has told it, so its own configuration still lists it
+        assert str(connection.call("SET", "late", "1")).startswith("CLUSTERDOWN this node was removed")
+        assert str(connection.call("GET", "late")).startswith("CLUSTERDOWN this node was removed")
     print("\n" + describe(check_load(cluster, load)))
 
 
