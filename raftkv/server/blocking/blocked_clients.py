@@ -220,7 +220,7 @@ class BlockedClients:
         if receipt.must_release or not is_delivered:
             self.release(client)
 
-    def confirm(self, number: int, *, awaits_receipt: bool = True) -> None:
+    def confirm(self, number: int) -> None:
         """Log now, instead of at the next sweep, whether the client of the slot ``number`` received its last reply.
 
         Nothing is needed while the client has a command in flight: it awaits that reply, or has confirmed it.
@@ -230,8 +230,6 @@ class BlockedClients:
             if number not in self._releasing:  # a copy of a request was logged after its client had left
                 self._submit_release(number, 0)
         elif slot.request is None:
-            if not awaits_receipt:
-                self.settle(slot.client, is_delivered=True)
             self.release(slot.client)
 
     def unblock(self, client: int, done: Applied, *, error: bool = False) -> None:

@@ -233,8 +233,8 @@ class ReplyDispatcher:
     def _confirm_large(self) -> None:
         self._awaits_room = False
         for blocked in [*self._machine.blocked.by_origin.get(self._clients.origin, {}).values()]:
-            if blocked.counted_bytes:  # a proxy that hangs must not delay this node's other clients
-                self._clients.confirm(blocked.client, awaits_receipt=False)
+            if blocked.counted_bytes:
+                self._clients.confirm(blocked.client)
 
     def _send_replies(self, waits: Iterable[BlockedCommand]) -> None:
         by_origin: dict[bytes, list[BlockedReply]] = {}

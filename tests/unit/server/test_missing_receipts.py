@@ -115,14 +115,12 @@ def test_a_receipt_or_a_nil_leaves_nothing_to_ask(node):
     assert node.left == [(1, "delivered"), (2, "delivered")]
 
 
-def test_a_move_waits_for_the_receipt_but_full_memory_does_not(node):
+def test_a_move_or_full_memory_waits_for_the_receipt(node):
     node.pop(1)
-    node.pop(2)
     node.clients.confirm(1)
-    node.clients.confirm(2, awaits_receipt=False)
-    assert node.left == [(2, "delivered")]
+    assert not node.left
     node.clients.settle(1, is_delivered=True)
-    assert node.left == [(2, "delivered"), (1, "delivered")]
+    assert node.left == [(1, "delivered")]
 
 
 def test_a_delivery_to_the_own_proxy_is_announced_with_its_receipt(node):
