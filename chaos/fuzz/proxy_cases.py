@@ -27,7 +27,6 @@ KNOWN_DIFFERENCES: Final = {
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
     "flushes": "they drop the search indexes of a node, but not those of shards",
     "SWAPDB": "it is refused unless both databases have the same indexes",
-    "hooks of pops": "those of a blocking pop with several keys see only the popped key, as on a node after a wait",
     "branches": "they are refused",
 }
 """What is not generated, because shards still differ in it. The names are those of :meth:`_Calls._features`."""
@@ -145,7 +144,7 @@ class _Calls(Generator):
     def __init__(self, rng: Random, left_out: Collection[str]) -> None:
         super().__init__(rng, extended=False)
         self.boundary_share /= 3
-        self.is_in_transaction = self.has_hooks = False
+        self.is_in_transaction = False
         self._left_out = {*left_out, *_NOT_COMPARABLE}
         self._with_several_keys = [item for item in data_commands() if item.key_finder or item.keys[0] != item.keys[1]]
 
@@ -156,11 +155,6 @@ class _Calls(Generator):
         keys = command.keys_of(argv)
         if self._nested and command.name in _UNORDERED:
             yield "unordered replies in scripts"
-        is_waiting_pop = (
-            command.blocking is not None and "POP" in command.name and not (self._nested or self.is_in_transaction)
-        )
-        if self.has_hooks and is_waiting_pop and len(keys) > 1 and command.name != "BRPOPLPUSH":
-            yield "hooks of pops"
         if any(b"'TIME'" in word for word in argv):
             yield "TIME"
         if command.name in {"FT.DROP", "FT.DROPINDEX"} and (command.name == "FT.DROP" or len(argv) > 2):
@@ -274,7 +268,6 @@ class _Case:
         """Yield the requests of each step, without end."""
         rng = self._rng
         hook_share, large_share = 0.05 * (rng.random() < 0.6), rng.choice((0, 0.02, 0.1))
-        self._calls.has_hooks = hook_share > 0
         yield [self._group(PLAIN, [*fixtures.DEFINITIONS, [b"FUNCTION", b"LOAD", b"REPLACE", _HOOK_LIBRARY]])]
         yield [self._group(PLAIN, [*chain(*_DATA), *(self._hook() for _ in range(3 if hook_share else 0))])]
         while True:

@@ -27,7 +27,8 @@ From cluster version 10, commands that need not wait run in batches (:mod:`raftk
 ID and a sequence number like one command, and is delivered or undone as a whole, apart from the rows that RECALL lists.
 
 From cluster version 11, a command with a ``lock`` does not wait. It is what remains of a pop with keys in several slots
-(:mod:`raftkv.server.proxy.first_key`). It ends the transaction of that name, and gets nil if that has already ended.
+(:mod:`raftkv.server.proxy.first_key`). It ends the transaction of that name, and gets nil if that has already ended. If
+the pop has hooks, that transaction has run it already, and the lock holds its decision and its reply.
 
 Every replica keeps a reply until its origin confirms the delivery. Under ``maxmemory``, an origin with too many bytes of
 those has its commands *delayed*: instead of running or being served, they leave the queues. Unless they time out, they
@@ -100,6 +101,8 @@ DELAYED: Final = -1
 FROM_REPLY: Final = b"FROM-REPLY"
 NO_LOCK: Final = b"-"
 """The lock of a pop that needs none, because its key is its client's first."""
+DECIDES: Final = b"+"
+"""The start of a lock that holds a decision."""
 _BIN32_BYTES_MIN: Final = 1 << 16
 
 
@@ -361,6 +364,8 @@ class BlockedClients:
             has_room = not self.unconfirmed_bytes or self.room(origin) > 0
             if lock is not None:
                 reply = self._run_for(context, blocked, argv) if may_pop and has_room else NIL_ARRAY
+                if guard is not None and has_room and lock.startswith(DECIDES):
+                    reply = guard.decide_pop(context, lock)
                 self._complete(blocked, reply, None if reply is NIL_ARRAY else argv)
             elif not has_room and self._has_any_key(blocked):
                 self._set_delayed(blocked, is_delayed=True)

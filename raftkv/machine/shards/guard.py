@@ -66,6 +66,7 @@ class LockHolders(Protocol):
     def uses(self, slots: range) -> bool: ...
     def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool: ...
     def hand_over(self, context: Context, lock: bytes) -> bool: ...
+    def decide_pop(self, context: Context, lock: bytes) -> Reply: ...
 
 
 class SlotGuard:
@@ -81,6 +82,7 @@ class SlotGuard:
         self.thaw = thaw
         """Aborts the move that has frozen the given slot, if any, for a write that can neither wait nor be refused."""
         self.defer_put_back, self.hand_over = holders.defer_put_back, holders.hand_over
+        self.decide_pop = holders.decide_pop
         self._locks = holders.locks
 
     def check(self, context: Context, argv: Argv) -> None:

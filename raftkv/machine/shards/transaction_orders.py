@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 from raftkv.commands.effects import Cause
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
+from raftkv.machine.blocked_clients import DECIDES
 from raftkv.machine.components import control_group
 from raftkv.machine.idempotency import DIGEST_BYTES
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
@@ -230,6 +231,20 @@ def transaction_group(order: TransactionOrder, allowance: int = 0, *, despite_oo
         allowance = allowance or _ANY_SIZE  # with one, it needs cluster version 11
     options = [b"%d" % allowance, *[DESPITE_OOM] * despite_oom] if allowance else []
     return control_group(TRANSACTIONS, encode_msgpack(order), *options)
+
+
+def deciding_lock(order: Decide, reply: bytes, *, despite_oom: bool) -> bytes:
+    """Return the lock with which a blocking pop applies ``order``, and gets the RESP3 ``reply`` if that commits."""
+    options = [b"%d" % _ANY_SIZE, DESPITE_OOM] * despite_oom
+    return DECIDES + encode_msgpack((reply, [encode_msgpack(order), *options]))
+
+
+def decode_deciding_lock(lock: bytes) -> tuple[bytes, list[bytes]]:
+    """Return the reply, and the arguments of the logged order. Raises CommandError."""
+    try:
+        return msgspec.msgpack.decode(lock.removeprefix(DECIDES), type=tuple[bytes, list[bytes]])
+    except msgspec.DecodeError:
+        raise CommandError("this order about a transaction cannot be read") from None
 
 
 def limits_replies(args: list[bytes]) -> bool:

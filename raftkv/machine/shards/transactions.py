@@ -51,6 +51,7 @@ from raftkv.machine.shards.transfer import UNREADABLE
 from raftkv.machine.shards.trials import Trial, limits_of, reads_of
 from raftkv.machine.transactions import DISCARDED, admit_transaction, discarded, may_be_refused, run_admitted
 from raftkv.machine.watches import Watches
+from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
@@ -191,12 +192,24 @@ class TransactionState:
             self._abort(context, found)
         return found is not None
 
+    def decide_pop(self, context: Context, lock: bytes) -> Reply:
+        """Decide the transaction that has run a blocking pop. Return the pop's reply, or nil unless it commits now."""
+        try:
+            reply, args = orders.decode_deciding_lock(lock)
+            order = orders.decode_order(args[0] if args else b"")
+            if not isinstance(order, orders.Decide) or order.id not in self.prepared:
+                return NIL_ARRAY
+            outcome = msgspec.msgpack.decode(self.apply(context, args), type=Outcome)
+        except CommandError as error:
+            return _cause_of(error)
+        return ReplyParser().feed(reply)[0] if outcome.state == "committed" else NIL_ARRAY
+
     # ------------------------------------------------------------ orders
     @versioned
     def _can_take_part(self, _context: Context) -> bool:
         return self._host.shards.directory_number is not None
 
-    def apply(self, context: Context, args: Argv) -> Reply:
+    def apply(self, context: Context, args: Argv) -> bytes:
         despite_oom = args[2:] == [orders.DESPITE_OOM]
         order = orders.decode_order(args[0] if len(args) in {1, 2} or despite_oom else b"")
         if not self._can_take_part(context):
@@ -502,8 +515,7 @@ class TransactionState:
                 with _limits_lifted(context):
                     found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=False)
             else:  # the whole transaction only reads
-                code, _, message = found.message.removeprefix(DISCARDED).partition(" ")
-                found = [CommandError(message, code=code)] * len(commands)
+                found = [_cause_of(found)] * len(commands)
         if isinstance(found, CommandError):
             raise found
         if (ran := _hooks_ran(part)) is not None and (hooks := HookTable.find(context.keyspace)) is not None:
@@ -699,6 +711,14 @@ class TransactionState:
         for decision in state.decisions:
             self._keep(decision)
         self._notify()
+
+
+def _cause_of(error: CommandError) -> CommandError:
+    """Return the error for which a transaction was discarded."""
+    if not error.message.startswith(DISCARDED):
+        return error
+    code, _, message = error.message.removeprefix(DISCARDED).partition(" ")
+    return CommandError(message, code=code)
 
 
 def _hooks_ran(part: Part) -> Argv | None:

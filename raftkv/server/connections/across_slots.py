@@ -27,7 +27,7 @@ from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.keys import slots_in
 from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
-from raftkv.server.shards import Caller, Transaction, Watch
+from raftkv.server.shards import Caller, Pop, Transaction, Watch
 
 _LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
 """The server commands that run with a transaction's data commands."""
@@ -66,6 +66,7 @@ def transact(
     once: Once | None = None,
     outcome_timeout_s: float = 0.0,
     has_left_slots: bool = False,
+    pop: Pop | None = None,
 ) -> asyncio.Future[bytes]:
     """Run authorized commands atomically, and return the encoded reply. A disconnect does not interrupt them."""
     return node.shards.transact(
@@ -82,6 +83,7 @@ def transact(
             outcome_timeout_s,
             node.settings.script_time_limit_s,
             has_left_slots,
+            pop,
         )
     )
 

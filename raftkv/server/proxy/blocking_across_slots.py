@@ -14,26 +14,20 @@ from typing import Final
 
 from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
-from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.machine.blocked_clients import NO_LOCK
-from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.rules import versioned
 from raftkv.server.connections import caller_of
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
-from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, is_plain_pop, lock_for_pop
-from raftkv.server.proxy.router import STILL_MOVING, decode, keys_in
+from raftkv.server.proxy.router import decode, keys_in
 from raftkv.server.shards import Finding
 
 RETRY_S: Final = 0.1
 PROBE_S: Final = 0.02
 CONTENDED_S: Final = 1.0
 """After its timeout, a command probes keys that keep changing for this long, and then locks them."""
-_CROSSSLOT: Final = f"-{CrossSlotError.code} ".encode()
-_NOT_NOW: Final = tuple(b"-%b " % error.code.encode() for error in (BusyError, NoLeaderError))
 
 
 class BlockedAcrossSlots(BlockedCommand):
@@ -96,39 +90,10 @@ class BlockedAcrossSlots(BlockedCommand):
         popping = self._router.node.shards.control.waiters.popping
         popping[self._keys] = popping.get(self._keys, 0) + 1
         try:
-            is_pop = is_plain_pop(self._resolved.command, argv) and all(
-                map(self._takes_receipts, self._router.shards())
-            )
-            if is_pop and not needs_other_slots(reply := await self._pop(argv, found)):  # as a hook may
-                return reply
-            return await self._attempt(argv)
+            return await self._run_now(argv, found)
         finally:
             if others := popping.pop(self._keys) - 1:
                 popping[self._keys] = others
-
-    async def _pop(self, argv: Argv, found: Finding | None) -> bytes:
-        """Pop from the first key that exists, and look again whenever another client is faster."""
-        node, user, context = self._router.node, self._sender.user, self._sender.context
-        blocking, nil = self._resolved.command.blocking, encode(NIL_ARRAY, context.proto)
-        assert blocking is not None
-        keys = blocking.keys(argv)
-        async for _ in self._router.attempts():
-            is_alone = len(self._router.shards()) == 1  # once it is unsharded, it takes any keys but no locks
-            if is_alone and not (reply := await self._run_in_slot(argv, NO_LOCK)).startswith(_CROSSSLOT):
-                return reply
-            key, found, reply = await find_first_key(node, user, context.db, argv, found), None, nil
-            if key is None:
-                return nil
-            if (lock := await lock_for_pop(node, user, context.db, keys, key)) is not NOT_LOCKED:
-                try:
-                    reply = await self._run_in_slot(blocking.for_key(argv, key), lock.name)
-                finally:
-                    lock.release(reply.startswith(b"*") and reply not in NILS)
-            if reply.startswith(_NOT_NOW):
-                decode(reply)
-            if reply not in NILS or self._is_abandoned:
-                return reply
-        raise BusyError(STILL_MOVING)
 
     async def _put_back(self, undo: list[Argv], version: int) -> None:
         if len({self._slot_of(step[1]) for step in undo}) == 1:

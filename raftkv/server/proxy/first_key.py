@@ -3,6 +3,8 @@
 That is an ordinary pop in one slot, so its element is delivered or put back like any other. The earlier keys must be
 empty at that moment. So a transaction locks them and the popped key, and hands its locks over to the pop, which runs only
 while the transaction is prepared on its shard. That shard is the decider, and no other releases a lock before it has.
+
+A hook may use the keys of other shards. So the transaction runs a pop that has hooks, and the pop's entry only decides it.
 """
 
 from __future__ import annotations
@@ -14,10 +16,11 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.errors import BusyError, UnknownOutcomeError
+from raftkv.hooks.table import HookTable
 from raftkv.machine.blocked_clients import NO_LOCK
 from raftkv.server.connections import ConnectionHost, caller_of, transact
 from raftkv.server.proxy.router import decode
-from raftkv.server.shards import PATIENCE_MS, Done, Finding, Pop, Transaction
+from raftkv.server.shards import PATIENCE_MS, Done, Finding, Pop
 from raftkv.store.keyspace import Keyspace
 from raftkv.util.callbacks import ignore
 
@@ -28,6 +31,8 @@ class PopLock(NamedTuple):
     name: bytes
     release: Callable[[bool], None] = ignore
     """Takes whether the pop is known to be in the log."""
+    committing: asyncio.Future[bytes] | None = None
+    """If the pop has hooks, it ends when all shards have their writes."""
 
 
 NOT_LOCKED: Final = PopLock(b"not locked")
@@ -60,9 +65,18 @@ async def find_first_key(
     return next(compress(keys, counts), None)
 
 
-async def lock_for_pop(node: ConnectionHost, user: str, database: int, keys: list[bytes], key: bytes) -> PopLock:
+def has_hooks(node: ConnectionHost, keys: list[bytes]) -> bool:
+    """Return whether a write to these keys may run a hook that uses other keys."""
+    hooks = HookTable.find(node.machine.keyspace)
+    return hooks is not None and any(map(hooks.gate.may_see, keys))
+
+
+async def lock_for_pop(
+    node: ConnectionHost, user: str, database: int, argv: Argv, key: bytes, *, runs_hooks: bool = False
+) -> PopLock:
     """Return the lock for a pop of ``key``, or NOT_LOCKED if it is not the first that exists. Raises RaftKVError."""
-    if key == keys[0]:
+    keys = lookup(argv).keys_of(argv)
+    if key == keys[0] and not runs_hooks:
         return PopLock(NO_LOCK)
     loop = asyncio.get_running_loop()
     locked: asyncio.Future[PopLock] = loop.create_future()
@@ -75,10 +89,10 @@ async def lock_for_pop(node: ConnectionHost, user: str, database: int, keys: lis
 
         timer = loop.call_later(0 if locked.cancelled() else PATIENCE_MS / 1000, release, False)
         if not locked.cancelled():
-            locked.set_result(PopLock(name, release))
+            locked.set_result(PopLock(name, release, ended if runs_hooks else None))
 
-    pop, timeout_s = Pop(keys[: keys.index(key) + 1], hand_over), node.settings.request_timeout_ms / 1000
-    ended = node.shards.transact(Transaction(database, [], caller=caller_of(node, user), timeout_s=timeout_s, pop=pop))
+    pop, commands = Pop(keys[: keys.index(key) + 1], hand_over), [argv] if runs_hooks else []
+    ended = transact(node, user, database, 3, commands, has_left_slots=runs_hooks, pop=pop)
     try:
         either: list[asyncio.Future[Any]] = [locked, ended]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -88,5 +102,5 @@ async def lock_for_pop(node: ConnectionHost, user: str, database: int, keys: lis
             decode(refusal)
         return NOT_LOCKED
     finally:
-        locked.cancel()
-        ended.cancel()
+        if locked.cancel():
+            ended.cancel()

@@ -34,13 +34,13 @@ async def pop_in_session(
     """Wait for up to ``wait_ms``, where 0 means forever and None not at all, and pop once. Return a reply or PENDING."""
     node, client, argv, blocking = connection.node, connection.client, resolved.argv, resolved.command.blocking
     assert blocking is not None
-    keys, lock, is_empty = blocking.keys(argv), NOT_LOCKED, False
-    key, slot_of = keys[0], node.machine.keyspace.placement[client.db]
+    lock, is_empty = NOT_LOCKED, False
+    key, slot_of = blocking.keys(argv)[0], node.machine.keyspace.placement[client.db]
     if client.is_first_attempt:
         found = await while_blocked(connection.context, _wait(connection, argv, wait_ms))
         key, is_empty = key if found is None else found, found is None
         if not is_empty and node.shards.owner(slot_of(key)) == node.shards.number:
-            lock = await while_blocked(connection.context, lock_for_pop(node, client.user, client.db, keys, key))
+            lock = await while_blocked(connection.context, lock_for_pop(node, client.user, client.db, argv, key))
 
     def nothing_popped() -> Reply:
         return NIL_ARRAY if is_empty else node.redirector.moved(connection, slot_of(key))

@@ -14,6 +14,7 @@ from tests.injected.proxy import hang_before_passing_on, hang_in_put_back, hold_
 from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors
 from tests.integration.proxy.test_proxy_silence import wait_blocked
 from tests.ports import free_ports
+from tests.unit.hooks.hook_node import library
 
 HELD = b"job-in-flight"
 
@@ -94,6 +95,23 @@ def test_a_pop_across_slots_is_undone_if_its_proxy_hangs_and_is_killed(tmp_path,
             assert not owner.request("EXISTS", keys["B"])
             sharded[0].kill(doomed)
             wait_until(lambda: owner.call("EXISTS", keys["B"]) == 1, "the element is back", 20)
+
+
+@pytest.mark.parametrize("keys", ["B", "AB"])
+def test_a_pop_whose_hook_uses_another_shard_is_undone_too(tmp_path, keys):
+    hung = tmp_path / "hung"
+    with started(tmp_path, Patch.of(hang_before_passing_on, HELD.decode(), str(hung))) as sharded:
+        *keys, counter = *(sharded.key_in(1, name).encode() for name in keys), sharded.key_in(0, "count")
+        with sharded.connect_proxy(1) as owner, sharded.connect_proxy() as worker:
+            owner.request(*library(count=f"redis.call('INCR', '{counter}')"))
+            owner.request("HOOK.ADD", "count", keys[-1], "AFTER", "count", "ON", "BLPOP")
+            owner.request("RPUSH", keys[-1], "delivered", HELD)
+            assert worker.request("BLPOP", *keys, 0) == [keys[-1], b"delivered"]
+            assert worker.request("KEYS", counter) == [counter.encode()]
+            worker.send(encode(("BLPOP", *keys, 0)))
+            wait_until(hung.exists, "the proxy has the element")
+            sharded[0].kill(0)
+            wait_for_list(owner, keys[-1], [HELD])
 
 
 @pytest.mark.parametrize("is_done", [False, True], ids=["before", "after"])

@@ -40,6 +40,7 @@ from raftkv.machine.shards.transaction_sums import marked
 from raftkv.machine.shards.transactions import claim_of_part
 from raftkv.machine.stepper import QUARANTINED, aborted_error
 from raftkv.machine.transactions import DISCARDED, discarded
+from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.routing.retries import Retries
@@ -68,7 +69,7 @@ from raftkv.server.shards.transactions.messages import (
 from raftkv.server.shards.transactions.packed_plan import PackedPlan, check_can_wait
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS
-from raftkv.server.shards.transactions.replies import assemble, constant_layout
+from raftkv.server.shards.transactions.replies import assemble, computed_reply, constant_layout
 from raftkv.server.shards.transactions.request import Caller, Pop, Transaction, Watch
 from raftkv.server.shards.transactions.streaming import Pieces, Stored, batches_of
 from raftkv.server.shards.transactions.values import decode_values
@@ -376,6 +377,9 @@ class TransactionCoordinator:
         """Return the shard that knows the client's request, if it has one."""
         if transaction.once is not None:
             return self._owner(hints, transaction.once.slot)
+        if transaction.pop is not None:
+            slot_of = self._replica.machine.keyspace.placement[transaction.database]
+            return self._owner(hints, slot_of(transaction.pop.keys[-1]))
         return None if transaction.session is None else self._replica.state.number or 0
 
     async def _attempt(self, attempt: _Attempt) -> bytes:
@@ -383,7 +387,7 @@ class TransactionCoordinator:
         if self._replica.state.number is None and any(item.shard for item in transaction.watches):
             raise _ChangedError("")  # that shard has retired, and this one can no longer lock
         plan = self._plan(attempt)
-        if transaction.pop is not None:
+        if transaction.pop is not None and not transaction.commands:
             return await self._lock_for_pop(attempt, plan, transaction.pop)
         parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)
@@ -419,8 +423,7 @@ class TransactionCoordinator:
         return await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
 
     async def _lock_for_pop(self, attempt: _Attempt, plan: TransactionPlan, pop: Pop) -> bytes:
-        slot_of = self._replica.machine.keyspace.placement[attempt.transaction.database]
-        attempt.decider, attempt.allowance = self._owner(attempt.hints, slot_of(pop.keys[-1])), 0
+        attempt.decider, attempt.allowance = self._decider(attempt.transaction, attempt.hints) or 0, 0
         answers = [await self._prepare(attempt, plan, *item, is_open=False) for item in sorted(plan.parts.items())]
         if [value.key for value in decode_values(answer.values for answer in answers)] == pop.keys[-1:]:
             others, attempt.locked = [shard for shard in attempt.locked if shard != attempt.decider], []
@@ -628,6 +631,8 @@ class TransactionCoordinator:
             session,
             once,
         )
+        if transaction.pop is not None and (reply := computed_reply(layout)).startswith(b"*"):
+            return await self._decide_in_pop(attempt, order, transaction.pop, reply)
         submission, is_answered = Submission(order, b"", transaction.caller, attempt.read is not None), True
         locked, attempt.locked = attempt.locked, []  # nothing may abort them while the outcome is open
         attempt.keeps_outcomes = bool(session or once)
@@ -653,6 +658,20 @@ class TransactionCoordinator:
         if outcome.state == "aborted" and is_answered and once is not None and not (others or part.commands):
             return assemble(layout, {})  # the idempotency key is unknown, and an error is not cached
         raise self._setback(attempt, decider, outcome)
+
+    async def _decide_in_pop(self, attempt: _Attempt, order: orders.Decide, pop: Pop, reply: bytes) -> bytes:
+        """Let the pop's own entry apply the decision, so that its shard answers for the element from then on."""
+        if ReplyParser().feed(reply)[0][0] == pop.keys[-1]:
+            locked, attempt.locked = attempt.locked, []
+            with suppress(RaftKVError):  # the leaders then end the transaction
+                lock = orders.deciding_lock(order, reply, despite_oom=attempt.is_despite_oom)
+                await Operation(partial(pop.hand_over, lock))
+                if (outcome := await self._resolve(attempt)).state == "committed":
+                    found = outcome.index, outcome.replies or []
+                    await self._finish(attempt, Decision(attempt.id, order.others, _NO_LAYOUT, None, None, (), *found))
+                else:
+                    attempt.locked = locked
+        return b""
 
     async def _resolve(self, attempt: _Attempt) -> Outcome:
         """Find the outcome of a ``Decide`` that was not answered."""

@@ -85,7 +85,7 @@ class TransactionPlan:
         self._is_stuck = False
         self._hooks = None if findings is None else hooks_checksum(machine.keyspace)
         spanning = [call for call in calls if call.spans_shards]
-        if (pop := transaction.pop) is not None:
+        if (pop := transaction.pop) is not None and not calls:
             needs = [Need(transaction.database, key, Detail.EXISTENCE) for key in pop.keys]
             self.parts = {}
             self._ask_for({(need.database, need.key): need for need in needs}, pop.keys[-1:])

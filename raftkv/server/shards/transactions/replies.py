@@ -66,6 +66,12 @@ def constant_layout(reply: bytes) -> bytes:
     return encode_layout([reply], is_multi=False)
 
 
+def computed_reply(layout: bytes) -> bytes:
+    """Return the reply to a single command that the coordinator has run."""
+    _, (step,) = _DECODER.decode(layout)
+    return step if isinstance(step, bytes) else step.computed
+
+
 def assemble(layout: bytes, replies: Mapping[int, Sequence[bytes]]) -> bytes:
     """Return the client's encoded reply. ``replies`` has, by shard, the encoded reply to each command of its part."""
     is_multi, steps = _DECODER.decode(layout)

@@ -27,11 +27,11 @@ class Caller(NamedTuple):
 
 
 class Pop(NamedTuple):
-    """Asks for nothing but the locks of a blocking pop (:mod:`raftkv.server.proxy.first_key`)."""
+    """Hands the locks of a transaction over to a blocking pop (:mod:`raftkv.server.proxy.first_key`)."""
 
     keys: list[bytes]
     hand_over: Callable[[bytes, Done], None]
-    """Gets the name of the lock if only the last key exists. It reports back whether the pop is in the log."""
+    """Gets the lock if the last key is the first that exists. It reports back whether the pop is in the log."""
 
 
 class Transaction(NamedTuple):
@@ -61,4 +61,4 @@ class Transaction(NamedTuple):
     has_left_slots: bool = False
     """Whether a shard has already refused its script for a key outside the slots of the declared keys."""
     pop: Pop | None = None
-    """It takes the place of commands. The reply is then empty, or an error."""
+    """There are then no commands, or only the pop, in RESP3. The reply is empty, nil or an error."""
