@@ -134,16 +134,20 @@ def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, CHANNEL)
 
 
+def _highest(_argv: Argv, replies: list[int]) -> Reply:
+    return max(replies)
+
+
 @_pubsub_command(
     "PUBSUB NUMPAT",
     arity=2,
     flags=_QUERY_FLAGS,
     since="2.8.0",
     summary="Count the subscribed patterns.",
-    routing=all_shards(Merge.SUM),
+    routing=all_shards(_highest),
 )
 def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
-    return len(context.node.pubsub.channels(PATTERN))
+    return context.node.pubsub.pattern_count()
 
 
 @_pubsub_command(

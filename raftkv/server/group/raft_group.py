@@ -47,7 +47,7 @@ from raftkv.server.memory import (
     window_bytes,
 )
 from raftkv.server.process import ProcessServices
-from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
+from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardLinks, ShardRelay
 from raftkv.server.reads import Readers, ReplyPacer
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
@@ -213,6 +213,7 @@ class RaftGroup(Component):
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
             Periodic(self._share_spare_ram),
             self.pubsub,
+            ShardLinks(self.pubsub, machine.shards, self.shards, raft.me.node_id),
             self._notifications,
             self.analytics,
             VectorIndexer(),

@@ -273,6 +273,7 @@ class _Feed:
         verb, name, client = push[0], push[1], self._client
         kind = SHARD if verb.startswith((b"sm", b"ss", b"sun")) else PATTERN if verb.startswith(b"p") else CHANNEL
         if verb.endswith(b"message"):
+            # A shard of release 0.2.0 also sends ordinary messages.
             if name in client.subscribed(kind) and (kind == SHARD or push[-2].startswith(_NOTIFICATIONS)):
                 client.push(encode(Push(push), client.proto))
         elif not verb.endswith(b"unsubscribe"):

@@ -5,5 +5,14 @@ from raftkv.server.pubsub.notifications import Notifications
 from raftkv.server.pubsub.peers import CHANNELS_MARK, PeerSubscriptions
 from raftkv.server.pubsub.relay import ShardRelay
 from raftkv.server.pubsub.service import PubSub
+from raftkv.server.pubsub.shard_links import ShardLinks
 
-__all__ = ["CHANNELS_MARK", "FailoverAnnouncer", "Notifications", "PeerSubscriptions", "PubSub", "ShardRelay"]
+__all__ = [
+    "CHANNELS_MARK",
+    "FailoverAnnouncer",
+    "Notifications",
+    "PeerSubscriptions",
+    "PubSub",
+    "ShardLinks",
+    "ShardRelay",
+]

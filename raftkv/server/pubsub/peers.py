@@ -211,5 +211,8 @@ class PeerSubscriptions:
                 found[name] = found.get(name, 0) + clients
         return found
 
+    def with_subscribers(self) -> list[str]:
+        return [peer for peer, names in self._names.items() if any(names.by_type)]
+
     def count(self, kind: SubscriptionType, name: bytes) -> int:
         return sum(names.by_type[kind].get(name, 0) for names in self._names.values())

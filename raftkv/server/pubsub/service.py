@@ -48,6 +48,9 @@ class PubSub(Component):
         peers.local_counts, peers.deliver = self._local_counts, self._deliver_after
         self._subscribers: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
         """The subscribers, by name and client id."""
+        self._proxies: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
+        """The connections on which other shards' proxies collect keyspace notifications. Their clients count there."""
+        self._other_shards: list[PeerSubscriptions] = []
         self._unconfirmed: Counter[tuple[SubscriptionType, bytes]] = Counter()
         """Subscriptions that are waiting for acknowledgement. Counts sent to peers in the meantime include them."""
         self.entry_messages: list[tuple[SubscriptionType, bytes, bytes, bool]] = []
@@ -66,6 +69,22 @@ class PubSub(Component):
         """Set one limit for each of these: the subscriptions, the held messages, and those that wait for one peer."""
         self._bytes_max = self._held.bytes_max = bytes_max
         self.peers.is_backed_up = lambda peer: unsent_bytes(peer) > bytes_max
+
+    def count_other_shards(self, nodes: PeerSubscriptions) -> None:
+        """Exchange the counts of channels and patterns with the nodes of other shards. Messages take :attr:`relay`."""
+        self._other_shards.append(nodes)
+        nodes.local_counts = lambda: [item for item in self._local_counts() if item[0] != SHARD]
+
+    @property
+    def has_subscribers(self) -> bool:
+        """Whether any client of this node has an ordinary channel or a pattern."""
+        return bool(self._subscribers.by_type[CHANNEL] or self._subscribers.by_type[PATTERN])
+
+    def _table(self, client: Client, kind: SubscriptionType) -> SubscriptionTable[dict[int, Client]]:
+        return self._proxies if client.is_internal and kind != SHARD else self._subscribers
+
+    def _informed(self, kind: SubscriptionType) -> list[PeerSubscriptions]:
+        return [self.peers] if kind == SHARD else [self.peers, *self._other_shards]
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.peers.on_link)
@@ -92,18 +111,21 @@ class PubSub(Component):
         if kind == PATTERN:
             for name in names:
                 compile_glob(name)
-        if wait and any(name not in self._subscribers.by_type[kind] for name in names):
+        table = self._table(client, kind)
+        if wait and table is self._subscribers and any(name not in table.by_type[kind] for name in names):
             return self._subscribe(client, kind, names)
         return self._subscribed(client, kind, names)
 
     async def _subscribe(self, client: Client, kind: SubscriptionType, names: list[bytes]) -> Reply:
-        acked = asyncio.Event()
+        acks = {nodes: asyncio.Event() for nodes in self._informed(kind)}
         wanted = Counter({(kind, name): 1 for name in names if name not in client.subscribed(kind)})
         self._unconfirmed += wanted
         self._subscription_bytes += (size := _size_of(kind, names))
-        self.peers.announce(self._counts(wanted), acked.set)
+        for nodes, acked in acks.items():
+            nodes.announce(self._counts(wanted), acked.set)
         try:
-            await acked.wait()
+            for acked in acks.values():
+                await acked.wait()
         except asyncio.CancelledError:  # the client is gone
             self._unconfirmed -= wanted
             self._announce(kind, names)
@@ -119,13 +141,13 @@ class PubSub(Component):
         if client.subscriptions is None:
             client.subscriptions = tuple({} for _ in KINDS)
             client.on_close(self, self.forget, on_reset=True)
-        own = client.subscriptions[kind]
+        own, table = client.subscriptions[kind], self._table(client, kind)
         changed, replies = [], []
         for name in names:
             if name not in own:
-                if name not in self._subscribers.by_type[kind]:
-                    self._subscribers.put(kind, name, {})
-                self._subscribers.by_type[kind][name][client.id] = client
+                if name not in table.by_type[kind]:
+                    table.put(kind, name, {})
+                table.by_type[kind][name][client.id] = client
                 own[name] = None
                 changed.append(name)
             replies.append(_confirmation(client, _VERBS[kind], kind, name))
@@ -168,20 +190,22 @@ class PubSub(Component):
     def retire(self) -> None:
         """Disconnect all subscribers and refuse new ones, because the other shards no longer send messages here."""
         self._is_retired = True
-        groups = [clients for kind in KINDS for clients in self._subscribers.by_type[kind].values()]
+        tables = *self._subscribers.by_type, *self._proxies.by_type
+        groups = [clients for names in tables for clients in names.values()]
         for client in {number: client for clients in groups for number, client in clients.items()}.values():
             client.close()
 
     def _leave(self, kind: SubscriptionType, name: bytes, client: Client) -> None:
-        clients = self._subscribers.by_type[kind][name]
+        table = self._table(client, kind)
+        clients = table.by_type[kind][name]
         del clients[client.id]
         self._subscription_bytes -= _size_of(kind, (name,))
         if not clients:
-            self._subscribers.drop(kind, name)
+            table.drop(kind, name)
 
     def _announce(self, kind: SubscriptionType, names: list[bytes]) -> None:
-        if names:
-            self.peers.announce(self._counts((kind, name) for name in names))
+        for nodes in self._informed(kind) if names else ():
+            nodes.announce(self._counts((kind, name) for name in names))
 
     def _local_counts(self) -> list[tuple[int, bytes, int]]:
         return self._counts(
@@ -197,9 +221,12 @@ class PubSub(Component):
     # ------------------------------------------------------------ messages
     def publish(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int = 0) -> int:
         """Like :meth:`publish_in_shard`, but a message for an ordinary channel also goes to the other shards."""
+        elsewhere = 0
         if kind == CHANNEL:
             self.relay(channel, message, False)
-        return self.publish_in_shard(kind, channel, message, after)
+            for nodes in self._other_shards:
+                elsewhere += nodes.receivers(kind, channel)
+        return self.publish_in_shard(kind, channel, message, after) + elsewhere
 
     def publish_in_shard(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int = 0) -> int:
         """Send a message to the subscribers on all members of this Raft group, and return their number.
@@ -211,7 +238,9 @@ class PubSub(Component):
 
     def receivers(self, kind: SubscriptionType, channel: bytes) -> int:
         """Return the number of clients in the cluster that would receive a message on this channel."""
-        return self._local_receivers(kind, channel) + self.peers.receivers(kind, channel)
+        return self._local_receivers(kind, channel) + sum(
+            nodes.receivers(kind, channel) for nodes in self._informed(kind)
+        )
 
     def _local_receivers(self, kind: SubscriptionType, channel: bytes) -> int:
         return sum(map(len, self._subscribers.matching(kind, channel)))
@@ -224,10 +253,15 @@ class PubSub(Component):
 
     def deliver(self, kind: SubscriptionType, channel: bytes, message: bytes) -> int:
         """Send a message to this node's subscribers and return their number."""
-        clients = self._subscribers.by_type[kind].get(channel)
+        return self._deliver_to(self._subscribers, kind, channel, message)
+
+    def _deliver_to(
+        self, table: SubscriptionTable[dict[int, Client]], kind: SubscriptionType, channel: bytes, message: bytes
+    ) -> int:
+        clients = table.by_type[kind].get(channel)
         receivers = 0 if clients is None else self._send(clients, Push([_MESSAGES[kind], channel, message]))
-        if kind == CHANNEL and self._subscribers.by_type[PATTERN]:
-            for pattern, clients in self._subscribers.patterns_of(channel):
+        if kind == CHANNEL and table.by_type[PATTERN]:
+            for pattern, clients in table.patterns_of(channel):
                 receivers += self._send(clients, Push([b"pmessage", pattern, channel, message]))
         return receivers
 
@@ -259,6 +293,8 @@ class PubSub(Component):
                 self.deliver(kind, channel, message)
                 if relayed:
                     self.relay(channel, message, True)
+                else:
+                    self._deliver_to(self._proxies, kind, channel, message)
 
     def publish_from_script(self, command: bytes, channel: bytes, message: bytes) -> None:
         """Publish a message to the whole cluster for a Lua script that runs on an eventually consistent database. Such
@@ -273,6 +309,10 @@ class PubSub(Component):
         for name, clients in self._subscribers.by_type[kind].items():
             found[name] = found.get(name, 0) + len(clients)
         return found
+
+    def pattern_count(self) -> int:
+        """Return the number of distinct patterns on all shards."""
+        return len({*self.channels(PATTERN)}.union(*(nodes.counts(PATTERN) for nodes in self._other_shards)))
 
     def count(self, kind: SubscriptionType, name: bytes) -> int:
         """Return the cluster-wide subscriber count of the channel or pattern ``name``."""

@@ -74,7 +74,7 @@ def test_notifications_survive_a_failover(make_sharded):
 def test_the_client_gets_each_event_once_and_leaves_no_subscription_behind(sharded, other):
     def subscribers():
         with sharded.connect(1) as connection:
-            return connection.request("PUBSUB", "NUMSUB", CHANNEL)[1]
+            return connection.request("CLIENT", "LIST").count(b" sub=1 ")
 
     other.request("CONFIG", "SET", EVENTS, "E$")
     try:
