@@ -178,6 +178,8 @@ def _transfer(ctx: Context, key: bytes, target: Database, new_key: bytes) -> Non
     """Move a value and its expiry time to another key, overwriting the target."""
     source = ctx.db
     value, at_ms = source.get(key), source.expire_at(key)
+    if type(value) is TimeSeries and target is source:
+        _check_rules_follow(ctx, key, value, new_key)
     charge_move(ctx, key, value, target, new_key)
     if type(value) is TimeSeries:
         Compactor(ctx.keyspace, source).rename(key, value, new_key if target is source else None)
@@ -186,6 +188,18 @@ def _transfer(ctx: Context, key: bytes, target: Database, new_key: bytes) -> Non
     if at_ms is not None:
         target.set_expiry(new_key, at_ms)
     ctx.keyspace.loads.moved(source, key, target, new_key)
+
+
+@versioned
+def _check_rules_follow(ctx: Context, key: bytes, series: TimeSeries, new_key: bytes) -> None:
+    """Raise CommandError if a compaction rule would end because the new name is in another slot of a sharded cluster."""
+    compactor = Compactor(ctx.keyspace, ctx.db)
+    is_leaving = ctx.keyspace.slot_states is not None and ctx.db.slot_of(key) != ctx.db.slot_of(new_key)
+    if is_leaving and (compactor.rules(key, series) or compactor.source(key, series)):
+        raise CommandError(
+            "this time series has a compaction rule, so it cannot leave its hash slot; nothing was done. Keep its hash "
+            "tag in the new name, or delete the rule first"
+        )
 
 
 def _require_source(ctx: Context, key: bytes) -> None:

@@ -37,3 +37,15 @@ def test_a_rule_moves_with_its_slot(sharded, proxy):
     sharded.move_key(b"{s}raw", 1 - sharded.owner(b"{s}raw"))
     proxy.request("TS.ADD", "{s}raw", 10, 1)
     assert proxy.request("TS.MGET", "FILTER", "name={s}sum") == [[b"{s}sum", [], [0, b"5"]]]
+
+
+@pytest.mark.parametrize("renamed", ["{s}raw", "{s}sum"])
+def test_a_rename_cannot_end_a_rule(proxy, key, renamed):
+    for name in ("{s}raw", "{s}sum"):
+        proxy.request("TS.CREATE", name)
+    proxy.request("TS.CREATERULE", "{s}raw", "{s}sum", "AGGREGATION", "sum", 10)
+    assert "has a compaction rule" in proxy.call("RENAME", renamed, key)
+    proxy.request("TS.MADD", "{s}raw", 1, 5, "{s}raw", 10, 1)
+    assert proxy.request("TS.GET", "{s}sum") == [0, b"5"]
+    proxy.request("TS.DELETERULE", "{s}raw", "{s}sum")
+    assert proxy.request("RENAME", renamed, key) == "OK"
