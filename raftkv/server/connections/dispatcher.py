@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from itertools import takewhile
 from operator import itemgetter
 from typing import Final, TypeAlias
@@ -490,6 +491,8 @@ class Dispatcher:
         if type(result) not in SMALL and isinstance(result, Awaitable):  # the second test is slow
             connection.suspend()
             connection.task = asyncio.ensure_future(self._finish_later(resolved, started, result))
+            if isinstance(result, Coroutine):
+                connection.task.add_done_callback(partial(_close, result))
         elif isinstance(result, PipelinedGroup):
             result.mute = connection.is_next_muted()
             self._submit(WRITE, result)
@@ -531,6 +534,11 @@ class Dispatcher:
         self.connection.refresh_dispatch()
         if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
             self.connection.close()
+
+
+def _close(coroutine: Coroutine[object, object, object], _task: object) -> None:
+    """A task that is cancelled before its first step never awaits its command."""
+    coroutine.close()
 
 
 def _run_cluster_wide(connection: Connection, resolved: ResolvedCommand) -> Reply:

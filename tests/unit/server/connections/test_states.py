@@ -9,6 +9,7 @@ import pytest
 from raftkv.config import Secret
 from raftkv.errors import BusyError, NoLeaderError
 from raftkv.protocol.replies import OK
+from raftkv.server.client_state import resolve
 from raftkv.server.connections.connection import MAX_PENDING
 from raftkv.server.connections.state import BATCHED, CLOSED, FAST, READY, RUNNING, SUSPENDED, WAITING
 from tests.unit.server.connections.harness import Host, resp
@@ -209,3 +210,15 @@ def test_input_that_waited_for_a_write_is_parsed_if_the_proxy_tracks_its_keys(no
     peer.send("GET b")
     node.complete(1)
     assert node.requests[0].parsed == [[b"GET", b"b"]]
+
+
+def test_a_command_whose_client_leaves_before_its_task_starts_is_closed(tmp_path):
+    async def scenario():
+        peer, command = Host(tmp_path).connect(), asyncio.sleep(0)
+        peer.connection.dispatcher._execute(resolve([b"PING"]), lambda *_: command)
+        task = peer.connection.task
+        peer.connection.connection_lost(None)
+        await asyncio.wait([task])
+        assert command.cr_frame is None, "Python would warn that it was never awaited"
+
+    asyncio.run(scenario())
