@@ -33,6 +33,11 @@ def is_sharded(endpoint: Endpoint) -> bool:
         if "unknown command" in reply:  # a release without sharding
             return False
         raise ReplyError(reply)
+    return says_sharded(reply)
+
+
+def says_sharded(reply: list[Any]) -> bool:
+    """Return whether a reply to RAFT.SLOTS, in RESP2, is that of a sharded cluster."""
     return bool(reply[reply.index(b"sharded" if b"sharded" in reply else b"shards") + 1])  # 0.2.0 has only the list
 
 

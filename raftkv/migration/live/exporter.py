@@ -78,7 +78,9 @@ def _fetch(node: Endpoint, file: IO[bytes]) -> int:
     """Download the whole cluster's data as an RDB into ``file``, and return its size."""
     if not is_sharded(node):
         with node.connect(READ_TIMEOUT_S) as connection:
-            return _download(_start_sync(connection), file)
+            reader = _start_sync(connection)
+            if not is_sharded(node):  # or else the first slots may have left before the copy began
+                return _download(reader, file)
     shards = shard_endpoints(node)
     with ShardHold(shards) as hold, ExitStack() as stack:
         before = hold.ownership()
@@ -181,7 +183,7 @@ def to_file(node: Endpoint, path: Path, *, has_modules: bool) -> dict[str, Any]:
 
 def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
     """Export to a running Redis, replacing keys of the same name. Raises RaftKVError or OSError."""
-    view = view_from(remote)
+    view = view_from(remote, is_source=False)
     if view is not None and list(view.layout) != [view.myself]:
         raise RaftKVError(
             f"Redis at {remote.name} is one node of a Redis Cluster and would refuse the keys of other nodes. Nothing was "

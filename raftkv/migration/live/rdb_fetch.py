@@ -19,7 +19,9 @@ def fetch_rdb_files(remote: Remote) -> Iterator[list[ShardFile]]:
     view = view_from(remote)
     with ExitStack() as files:
         if view is None:
-            yield [ShardFile(_fetch(remote, files))]
+            copy = _fetch(remote, files)
+            view_from(remote)  # a raftkv cluster may have been sharded before the copy began
+            yield [ShardFile(copy)]
             return
         view = newest([view])
         _require_stable(view)

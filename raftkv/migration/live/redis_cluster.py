@@ -12,6 +12,7 @@ from typing import Any
 
 import redis
 
+from raftkv.admin.shard_hold import says_sharded
 from raftkv.errors import RaftKVError
 from raftkv.migration.live.remote import LinkError, Remote, fetch_info, send_request
 from raftkv.store.slots import SLOTS
@@ -95,16 +96,30 @@ def read_view(connection: Any, remote: Remote, node_id: str | None = None) -> Vi
     return view
 
 
-def view_from(remote: Remote) -> View | None:
-    """Return the view of the Redis Cluster that ``remote`` belongs to, or None if standalone. Raises RaftKVError."""
+def view_from(remote: Remote, *, is_source: bool = True) -> View | None:
+    """Return the view of the Redis Cluster that ``remote`` belongs to, or None if standalone. Raises RaftKVError, also
+    for a sharded raftkv cluster, which replicates one shard at a time and takes any key only on its proxy port.
+    """
     with remote.connection() as connection:
         try:
             info = fetch_info(connection)
-            clustered = info.get("cluster_enabled") == "1" and "raftkv_version" not in info
+            clustered, is_raftkv = info.get("cluster_enabled") == "1", "raftkv_version" in info
         except redis.exceptions.NoPermissionError:  # every user may send HELLO
             reply = send_request(connection, "HELLO", "2")
-            clustered = reply[reply.index(b"mode") + 1] == b"cluster"
-        return read_view(connection, remote) if clustered else None
+            clustered, is_raftkv = reply[reply.index(b"mode") + 1] == b"cluster", None
+        if is_raftkv is not False and (is_source or clustered) and _is_sharded_raftkv(connection):
+            raise RaftKVError(
+                f"{remote.name} is one node of a sharded raftkv cluster, so nothing was copied. Write a file with "
+                "raftkv export, and load it with raftkv import; both cover all shards"
+            )
+        return read_view(connection, remote) if clustered and not is_raftkv else None
+
+
+def _is_sharded_raftkv(connection: Any) -> bool:
+    try:
+        return says_sharded(send_request(connection, "RAFT.SLOTS"))
+    except redis.ResponseError:  # Redis, or a release without sharding
+        return False
 
 
 def views_of(nodes: Iterable[Node]) -> list[View]:
