@@ -171,7 +171,8 @@ class ShardState:
     @property
     def is_valid(self) -> bool:
         """False from a failed apply until the state is rebuilt. An order may then be half applied, and later aborted."""
-        return self.number is None or self._host.keyspace.slot_states is not None
+        keyspace = self._host.keyspace
+        return self.directory_number is None or keyspace.slot_states is not None or keyspace.was_sharded
 
     def is_moving(self, slot: int) -> bool:
         """Return whether the slot is part of an open move from or to this shard."""

@@ -113,6 +113,17 @@ def test_a_snapshot_holds_the_directory_without_the_number(is_fresh):
     assert other.shards.checksum not in {0, ShardMachine(0, ALONE).shards.checksum}
 
 
+def test_its_state_is_invalid_while_it_is_rebuilt():
+    node = ShardMachine(0, ALONE)
+    assert node.order(orders.Unshard())
+    snapshot, machine = [*node.machine.dump()], node.machine
+    assert machine.shards.is_valid
+    machine.discard()
+    assert not machine.shards.is_valid
+    machine.load(snapshot)
+    assert machine.shards.is_valid
+
+
 def test_history_keeps_its_versions_and_their_order():
     node = ShardMachine(0, ALONE)
     node.apply(catalog_group(Run(0, words("HISTORY.KEEP k"))))
