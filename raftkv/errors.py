@@ -81,8 +81,10 @@ class RefusedError(CommandError):
 
 SESSIONS_FULL: Final = "other large replies take the memory that sessions have, so nothing was changed; try again"
 """The end of a refusal that the session stores. The Python client sends such a command again, as a new request."""
-NEEDS_OTHER_SLOTS: Final = "The script was rolled back. On the proxy port and in the Python client, it may use any key"
-"""The end of the refusal of a script that has left its slots. Those two then run it as a transaction across shards."""
+NEEDS_OTHER_SLOTS: Final = "On the proxy port and in the Python client, it may use any key"
+"""The end of the refusal of a request that needs several slots. Those two then run it as a transaction across shards."""
+NOW_SHARDED: Final = "the cluster has become sharded, so nothing was done; read RAFT.SLOTS and send RAFT.KEYSPACE ANY"
+"""The refusal of every command after RAFT.KEYSPACE UNSHARDED, so that none overtakes one whose slot has moved."""
 
 
 class LimitError(RefusedError):

@@ -38,6 +38,7 @@ from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS
 
 _REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ", b"-TRYAGAIN the replies before ")
 NEEDS_OTHER_SLOTS_END: Final = f"{NEEDS_OTHER_SLOTS}\r\n".encode()
+_ROLLED_BACK: Final = f". The script was rolled back. {NEEDS_OTHER_SLOTS}"
 _LOCKED: Final = (
     "Script attempted to access a slot that a transaction across shards has locked; declare the key in KEYS, so that "
     "the script waits for it"
@@ -112,7 +113,7 @@ class ScriptSlot:
         end like it, or the script would run twice.
         """
         if self.left is not None:
-            return LimitError(f"{self.left}. {NEEDS_OTHER_SLOTS}")
+            return LimitError(self.left + _ROLLED_BACK)
         if isinstance(reply, CommandError) and needs_other_slots(line := encode(reply, 2)):
             return reply if isinstance(reply, RefusedError) else CommandError(f"{line[1:-2].decode(errors='replace')}.")
         return reply
@@ -125,8 +126,8 @@ class ScriptSlot:
     @versioned
     def leave_with_hook(self, error: CommandError, version: int) -> CommandError:
         """Return what a command's error means for the script, which has left its slots if a hook of the command has."""
-        is_left = isinstance(error, RefusedError) and error.message.endswith(f". {NEEDS_OTHER_SLOTS}")
-        return self._leave(error.message.removesuffix(f". {NEEDS_OTHER_SLOTS}"), version) if is_left else error
+        is_left = isinstance(error, RefusedError) and error.message.endswith(_ROLLED_BACK)
+        return self._leave(error.message.removesuffix(_ROLLED_BACK), version) if is_left else error
 
     def _check_sees_all_keys(self, keyspace: Keyspace, command: Command, argv: Argv, version: int) -> None:
         try:
