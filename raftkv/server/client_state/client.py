@@ -155,6 +155,8 @@ class Client:
     """
     strict_scripts: bool = False
     """Set by RAFT.KEYSPACE STRICT."""
+    assumes_unsharded: bool = False
+    """Set by RAFT.KEYSPACE UNSHARDED."""
     whole_keyspace: bool = False
     """Whether the client has sent RAFT.KEYSPACE ALL on the client port."""
     is_first_attempt: bool | None = None

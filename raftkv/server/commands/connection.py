@@ -171,7 +171,7 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     client.db, client.deselected = 0, ""
     client.no_evict = client.readonly = client.asking = client.redirect = client.is_cluster_manager = False
     client.replica = None
-    client.script_debug = client.whole_keyspace = client.strict_scripts = False
+    client.script_debug = client.whole_keyspace = client.strict_scripts = client.assumes_unsharded = False
     client.consistency = LINEARIZABLE
     client.reply_on = True
     client.reply_skip = 0

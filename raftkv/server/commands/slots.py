@@ -60,14 +60,18 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
     group="raft",
     since="raftkv 0.2.0",
     scope="server",
-    syntax="<ALL | SHARD | STRICT | FIRST | RETRY>",
+    syntax="<ALL | SHARD | STRICT | FIRST | RETRY | UNSHARDED | ANY>",
     summary="With ALL, run this connection's commands and transactions on the keys of all shards, as the proxy port "
     "does. SHARD returns to the rules of Redis Cluster. STRICT does too, but rolls back a script that would take one "
     "shard's keys for all keys. FIRST and RETRY are like ALL, and say whether a blocking command in a session is sent "
-    "for the first time; a pop may then be redirected to the shard of any of its keys.",
+    "for the first time; a pop may then be redirected to the shard of any of its keys. Independently of these, "
+    "UNSHARDED has the connection's commands refused once the cluster is sharded, and ANY ends that.",
 )
 def raft_keyspace(context: ServerContext, argv: Argv) -> Reply:
-    if (mode := argv[1].upper()) not in {b"ALL", b"SHARD", b"STRICT", b"FIRST", b"RETRY"}:
+    if (mode := argv[1].upper()) in {b"UNSHARDED", b"ANY"}:
+        context.client.assumes_unsharded = mode == b"UNSHARDED" and not context.client.standalone
+        return OK
+    if mode not in {b"ALL", b"SHARD", b"STRICT", b"FIRST", b"RETRY"}:
         raise syntax_error()
     context.client.whole_keyspace = mode not in {b"SHARD", b"STRICT"} and not context.client.standalone
     context.client.strict_scripts = mode == b"STRICT"

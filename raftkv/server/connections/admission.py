@@ -18,7 +18,7 @@ from raftkv.access.scripts import as_unrestricted, ask_for_reads, mark_proxied, 
 from raftkv.commands.cluster_wide import cluster_wide_handler, not_alone_error
 from raftkv.commands.registry import Argv, Command, unknown_command_message
 from raftkv.commands.scripts.evaluation import no_debugger_error
-from raftkv.errors import AuthError, CommandError, RaftKVError
+from raftkv.errors import NOW_SHARDED, AuthError, BusyError, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.batch import SESSION_ID_BYTES, WATCH
 from raftkv.machine.sessions import SessionError
@@ -37,6 +37,7 @@ _WATCH_BYTES: Final = 160
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}
+_TELL_OF_SHARDS: Final = frozenset({"RAFT.STATUS", "RAFT.SLOTS", "RAFT.KEYSPACE", "RESET"})
 _CLUSTER_WIDE_COMMANDS: Final = frozenset(
     {
         "ACL SETUSER",
@@ -69,6 +70,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
             f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
+    if _has_missed_sharding(node, client) and not (client.watches or command.name in _TELL_OF_SHARDS):
+        raise BusyError(NOW_SHARDED)
     if client.deselected and _uses_selected_database(resolved):
         raise CommandError(f"{client.deselected}, so this connection has no database; choose one with SELECT")
     if client.transaction is not None and ("no_multi" in command.flags or selects_branch(command, argv)):
@@ -136,6 +139,10 @@ def _check_debugging(client: Client, resolved: ResolvedCommand) -> None:
         raise no_debugger_error()
 
 
+def _has_missed_sharding(node: ConnectionHost, client: Client) -> bool:
+    return client.assumes_unsharded and node.machine.shards.number is not None
+
+
 def _inner_command(resolved: ResolvedCommand) -> Command:
     return resolved.wrapped.command if isinstance(resolved.wrapped, ResolvedCommand) else resolved.command
 
@@ -160,6 +167,7 @@ def allows_fast_path(node: ConnectionHost, client: Client) -> bool:
         client.authenticated
         and client.transaction is None
         and not (client.in_subscribed_mode or client.script_debug or client.deselected)
+        and not _has_missed_sharding(node, client)
         and (node.access.up_to_date or (client.eventual and not node.access.lacks_users))
     )
 

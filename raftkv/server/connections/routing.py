@@ -79,7 +79,7 @@ class Routing(Component):
         self._client_address = client_address
         self._data_refusal = data_refusal
         self._clients = clients
-        self._refuses_data = False
+        self._refuses_data = self._is_sharded = False
         self._paused_until = 0.0
         self._paused_writes_only = False
         self._paused: list[Callable[[], None]] = []
@@ -119,6 +119,14 @@ class Routing(Component):
     def attach(self, events: GroupEvents) -> None:
         events.leader_changed.subscribe(lambda _leader: self.refresh())
         events.alarms_changed.subscribe(self.refresh)
+        self._machine.shards.listeners.append(self._shards_changed)
+
+    def _shards_changed(self) -> None:
+        """Close the fast path after RAFT.KEYSPACE UNSHARDED within the apply that shards the cluster."""
+        if self._is_sharded != (self._machine.shards.number is not None):
+            self._is_sharded = not self._is_sharded
+            for client in [client for client in self._clients if client.assumes_unsharded]:
+                client.refresh_dispatch()
 
     def apply_settings(self, settings: Settings) -> None:
         self.refresh(settings)
