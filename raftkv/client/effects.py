@@ -39,6 +39,8 @@ class Exchange:
     """Whether it must not affect any operation. It then also uses the pool of the blocking commands, and the handshake
     of a new connection does not change the client's view of the cluster.
     """
+    assumes_unsharded: bool = False
+    """Whether it is a pipeline that keeps its order only on an unsharded cluster."""
 
 
 @dataclass(frozen=True, slots=True)

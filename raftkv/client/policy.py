@@ -52,11 +52,12 @@ from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order, keep_read_order
+from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order, keep_order
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
     NEEDS_OTHER_SLOTS,
+    NOW_SHARDED,
     SESSIONS_FULL,
     AuthError,
     BusyError,
@@ -374,6 +375,7 @@ class Policy:
             parts.append(PACKED_STATUS)
             count += 1
         exchange = Exchange(address, b"".join(parts), count, self.options.attempt_timeout_s, left_s)
+        assumes_unsharded = exchange.assumes_unsharded = len(chunk) > 1 and self.topology.seems_unsharded
         if blocking is not None:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.
@@ -387,7 +389,7 @@ class Policy:
             self._credit_blocked_time(budget, outcome, address, began, block_s)
         if check and len(outcome.replies) == count:
             self.topology.learn(address, outcome.replies[-1])
-        pending = self._handle_outcome(shard, chunk, outcome, first, address, budget)
+        pending = self._handle_outcome(shard, chunk, outcome, first, address, budget, assumes_unsharded)
         if pending:
             if nearest:
                 self._blame_nearest(shard, address, budget.last_error)
@@ -407,7 +409,14 @@ class Policy:
         return pending + later if later else pending
 
     def _handle_outcome(
-        self, shard: Shard, chunk: Sequence[Request], outcome: Outcome, at: int, address: str, budget: RetryBudget
+        self,
+        shard: Shard,
+        chunk: Sequence[Request],
+        outcome: Outcome,
+        at: int,
+        address: str,
+        budget: RetryBudget,
+        assumed_unsharded: bool = False,
     ) -> list[Request]:
         """Give the requests their replies, which start at index ``at``. Return the requests that are not done."""
         replies, pending, moved = outcome.replies, [], []
@@ -430,8 +439,8 @@ class Policy:
             at = end
         if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
             pending = keep_key_order(chunk, moved)
-        if pending and self.topology.orders_pipelines and not self._spreads_reads:
-            pending = keep_read_order(chunk, pending)
+        if (moved and assumed_unsharded) or (pending and self.topology.orders_pipelines and not self._spreads_reads):
+            pending = keep_order(chunk, moved)
         if outcome.error is None:
             return pending or (_crowded_out(chunk, budget) if isinstance(chunk[-1].reply, ResponseError) else [])
         if isinstance(budget.last_error, ResponseError) and budget.last_error.code == NoLeaderError.code:
@@ -488,10 +497,12 @@ class Policy:
             is_from_session = not is_queueing and (code == "MOVED" or not request.whole_keyspace)
             if self.topology.sharded and is_from_session and is_stored_refusal(reply):
                 request.start_anew_after(Failure.STORED_REFUSAL)
-        elif code == "CROSSSLOT" and may_be_outdated and request.may_have_crossed_slots:
-            budget.last_error = reply  # the cluster is sharded now, or has lost a rule; any session has stored this
-            shard.setbacks += 1
-            shard.nodes.check_soon()
+            elif reply.message == NOW_SHARDED:
+                self._doubt_map(shard)
+                request.start_anew_after(Failure.DECLINED)
+        elif may_be_outdated and _has_crossed_slots(request, reply):
+            budget.last_error = reply  # the cluster is sharded now, or has other rules; any session has stored this
+            self._doubt_map(shard)
             request.start_anew_after(Failure.STORED_REFUSAL)
             request.whole_keyspace, request.has_left_slots = True, request.whole_keyspace
         elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.has_left_slots and request.may_cross_slots:
@@ -513,6 +524,11 @@ class Policy:
             request.reject(AuthError(reply.message, code=code))
         else:
             request.finish(typed_error(reply, request.sole_command))
+
+    def _doubt_map(self, shard: Shard) -> None:
+        shard.setbacks += 1
+        shard.nodes.check_soon()
+        self.topology.doubt(shard, urgent=True)
 
     def _redirected(self, shard: Shard, request: Request, reply: ResponseError, address: str) -> None:
         shard.setbacks += 1
@@ -649,7 +665,7 @@ class Policy:
                     raise error
                 request.place(self.topology.slot_of)
                 shard = router.owner(request)
-                request.whole_keyspace = request.crosses_slots and not self.topology.eventual
+                request.whole_keyspace |= request.crosses_slots and not self.topology.eventual
             address, timeout_s = shard.nodes.pick(), self.options.attempt_timeout_s
             outcome = yield Exchange(address, request.encode(), request.replies, timeout_s, left_s, hold=True)
             self._handle_outcome(shard, [request], outcome, 0, address, budget)
@@ -704,9 +720,13 @@ class Policy:
             elif isinstance(reply, ResponseError) and reply.code in _REFUSED:
                 self._redirected(shard, request, reply, address)
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
-            elif isinstance(reply, ResponseError) and reply.code == "CROSSSLOT" and not self.topology.sharded:
-                shard.nodes.check_soon()
-                reply = NoLeaderError(f"the transaction did not happen, as the cluster has become sharded: {reply}")
+            elif (
+                isinstance(reply, ResponseError)
+                and reply.code == "CROSSSLOT"
+                and (not self.topology.sharded or reply.message.endswith(NEEDS_OTHER_SLOTS))
+            ):
+                self._doubt_map(shard)
+                reply = NoLeaderError(f"the transaction did not happen, as the shards have changed: {reply}")
             elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
                 shard.nodes.failed(address)
                 if request.kind is RequestKind.WRITE:
@@ -783,6 +803,15 @@ def _expired(shard: Shard, request: Request, reply: ResponseError) -> None:
         shard.session = None
     if not request.start_anew_after(Failure.SESSION_EXPIRED):
         request.finish(SessionExpiredError(reply.message))
+
+
+def _has_crossed_slots(request: Request, reply: ResponseError) -> bool:
+    """Return whether a shard has refused a request for its keys in several slots. A script can return CROSSSLOT too, but
+    not with the end that this refusal has from cluster version 11.
+    """
+    if reply.code != "CROSSSLOT" or (request.is_script and not reply.message.startswith("Keys in request")):
+        return False
+    return request.crosses_slots or (request.may_cross_slots and reply.message.endswith(NEEDS_OTHER_SLOTS))
 
 
 def _may_be_overtaken(reply: ResponseError) -> bool:

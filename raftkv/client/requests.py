@@ -27,6 +27,8 @@ _STRICT: Final = pack((b"RAFT.KEYSPACE", b"STRICT"))
 _FIRST_ATTEMPT: Final = pack((b"RAFT.KEYSPACE", b"FIRST"))
 _RETRY: Final = pack((b"RAFT.KEYSPACE", b"RETRY"))
 _OWN_SHARD: Final = pack((b"RAFT.KEYSPACE", b"SHARD"))
+ASSUMPTIONS: Final = {True: pack((b"RAFT.KEYSPACE", b"UNSHARDED")), False: pack((b"RAFT.KEYSPACE", b"ANY"))}
+"""Tell a node whether a connection assumes an unsharded cluster. The error from an earlier release is ignored."""
 PACKED_STATUS: Final = pack(tuple(STATUS))
 
 
@@ -96,6 +98,8 @@ class Request(Delivery):
     """The unfinished RAFT.PIPELINE that begins with this request, and all that it stands for."""
     has_left_slots: bool = False
     """Whether a shard has found, while running it, that it needs other slots, as a script or a hook may."""
+    is_overtaken: bool = False
+    """Whether it was refused for its slot, and a later write of its pipeline has run."""
     names_attempt: bool = False
     """Whether FIRST or RETRY takes the place of ALL, as it may for a blocking command in a session."""
     spans_shards: bool = False
@@ -128,11 +132,6 @@ class Request(Delivery):
     def crosses_slots(self) -> bool:
         """Whether a sharded cluster is to run the request as a transaction across slots."""
         return len(self.slots) > 1 and self.may_cross_slots
-
-    @property
-    def may_have_crossed_slots(self) -> bool:
-        """Whether it would be such a transaction, with the client's placement rules or without any."""
-        return self.crosses_slots or (self.may_cross_slots and len(slots_of(self.commands)) > 1)
 
     @property
     def finds_keys(self) -> bool:

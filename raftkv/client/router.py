@@ -8,7 +8,8 @@ shard of the session logs the decision, so the same rules apply as long as that 
 A pipeline takes effect in order. Its consecutive data commands are one transaction, RAFT.PIPELINE, which nothing can
 overtake. If they change shards only a few times, each *stretch* for one shard is one, which needs no lock. A transaction
 that is refused, as for full memory or by a hook, is halved until each command gets its own reply. Below cluster version
-11, and for reads that may be stale, the shards work concurrently, and order is kept only for each key.
+11, and for reads that may be stale, the shards work concurrently, and order is kept only for each key. A pipeline for an
+unsharded cluster is sent as it is, after RAFT.KEYSPACE UNSHARDED, so that a node refuses it once there are shards.
 
 A command that is sent alone goes to the shard of its declared keys, and again as a transaction across shards if it is rolled
 back there because a script or a hook needs others.
@@ -17,7 +18,7 @@ back there because a script or a hook needs others.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from itertools import chain, count, groupby, islice, takewhile
+from itertools import chain, count, dropwhile, groupby, islice, takewhile
 from random import Random
 from typing import Final, TypeAlias
 
@@ -88,6 +89,8 @@ class Router:
                 request.place(slot_of := topology.slot_of)
             if first.joined is not None:
                 yield from self._finish_joined(*first.joined)
+            elif first.is_overtaken and topology.orders_pipelines:
+                first.reject(BusyError("not run: the cluster has become sharded, and a later command has run"))
             elif first.spans_shards:
                 yield from self._span(first)
             elif at + 1 == len(requests):
@@ -306,7 +309,13 @@ def joinable(waiting: Sequence[Request]) -> Sequence[Request]:
         is_script = name in SCRIPTS
         has_scripts |= is_script
         is_new = request.session is None and not (request.done or request.in_doubt or request.whole_keyspace)
-        if not is_new or request.atomic or name not in _JOINABLE or not (is_script or len(request.slots) == 1):
+        if (
+            not is_new
+            or request.atomic
+            or request.is_overtaken
+            or name not in _JOINABLE
+            or not (is_script or len(request.slots) == 1)
+        ):
             return waiting[:at]
         if at and (
             size > JOINED_BYTES_MAX or (has_scripts and at >= SCRIPTS_MAX) or (calls_digest and name == b"EVAL")
@@ -321,14 +330,16 @@ def _is_keyless(request: Request) -> bool:
     return not (request.done or request.slots or request.finds_keys or request.spans_shards or request.whole_keyspace)
 
 
-def keep_read_order(chunk: Sequence[Request], pending: list[Request]) -> list[Request]:
-    """If ``chunk`` only reads, have all requests from the first ``pending`` one on run again. Return those not done."""
-    if any(request.kind is not RequestKind.READ for request in chunk):
-        return pending
-    again = [*chunk[chunk.index(pending[0]) :]]
-    for request in again:
+def keep_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:
+    """Mark the ``moved`` requests that a write has overtaken, and have the reads that have overtaken any other request
+    run again. Return the requests that are not done.
+    """
+    end = max((at for at, item in enumerate(chunk, 1) if item.done and item.kind is not RequestKind.READ), default=0)
+    for request in {*chunk[:end]}.intersection(moved):
+        request.is_overtaken = True
+    for request in dropwhile(lambda item: item.done, chunk[end:]):
         request.done = False
-    return again
+    return [request for request in chunk if not request.done]
 
 
 def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:
@@ -339,15 +350,6 @@ def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[R
     """
     refused: dict[bytes, list[Request]] = {}
     is_moved = set(moved)
-    for at, request in enumerate(chunk):  # it was sent before the cluster was known to be sharded, and may use any key
-        if (
-            request in is_moved
-            and request.whole_keyspace
-            and request.finds_keys
-            and any(item.done for item in chunk[at:])
-        ):
-            is_moved.remove(request)
-            request.finish(BusyError("not run: it needs keys of other slots, and a later command has run"))
     for request in chunk:
         keys = {key for argv in request.commands for key in keys_of(argv)}
         has_overtaken = request.done and not isinstance(request.reply, RaftKVError) and not keys.isdisjoint(refused)

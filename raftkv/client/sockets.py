@@ -17,6 +17,7 @@ from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots, Waiter
+from raftkv.client.requests import ASSUMPTIONS
 from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
@@ -106,6 +107,7 @@ class Connection:
         self._closed = False
         self._parser = ReplyParser()
         self._address = address
+        self.assumes_unsharded = False
 
     def exchange(self, payload: bytes, count: int, until: float) -> Outcome:
         """Send ``payload``, read ``count`` replies before ``until`` (monotonic seconds)."""
@@ -217,6 +219,13 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
+            assumes = effect.assumes_unsharded or (
+                connection.assumes_unsharded and self._policy.topology.seems_unsharded
+            )
+            if assumes != connection.assumes_unsharded:
+                connection.assumes_unsharded = assumes
+                if (failure := connection.exchange(ASSUMPTIONS[assumes], 1, until).error) is not None:
+                    return Outcome((), failure, sent=False)
             outcome = self._exchange(connection, effect, until)
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
@@ -239,7 +248,7 @@ class Pool:
             for at, effect in enumerate(effects):
                 with self._lock:
                     idle = None if effect.block_s or effect.is_nested else self._slots.take_idle(effect.address)
-                if idle is not None and idle.stale():
+                if idle is not None and (idle.stale() or idle.assumes_unsharded):
                     self.release(effect.address, idle, reusable=False)
                 elif idle is not None:
                     held[at] = idle

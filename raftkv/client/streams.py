@@ -12,6 +12,7 @@ from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
 from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots
+from raftkv.client.requests import ASSUMPTIONS
 from raftkv.client.sockets import READ_BYTES, connection_error, excuse_short_timeout, split_address, surplus_outcome
 from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
@@ -78,6 +79,7 @@ class Connection:
         self._plain = self._transport.get_extra_info("sslcontext") is None
         self._parser = ReplyParser()
         self._address = address
+        self.assumes_unsharded = False
 
     @classmethod
     async def open(cls, address: str, until: float, tls: SSLContext | None = None) -> Connection:
@@ -193,6 +195,13 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
+            assumes = effect.assumes_unsharded or (
+                connection.assumes_unsharded and self._policy.topology.seems_unsharded
+            )
+            if assumes != connection.assumes_unsharded:
+                connection.assumes_unsharded = assumes
+                if (failure := (await connection.exchange(ASSUMPTIONS[assumes], 1, until)).error) is not None:
+                    return Outcome((), failure, sent=False)
             outcome = await self._exchange(connection, effect, until)
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)

@@ -53,6 +53,7 @@ class Topology:
         self.seeds = Shard(-1, self.first.nodes)
         """The nodes that were known before the map, whatever their shards."""
         self.sharded = False
+        self.is_unsharded_again = False
         self.eventual = False
         """Whether the client's database is eventual, and therefore lives on shard 0."""
         self.placed: PlacedPrefixes = ()
@@ -72,6 +73,11 @@ class Topology:
         self._refresh_at = 0.0
         self._turn = 0
         self._lock = threading.Lock()
+
+    @property
+    def seems_unsharded(self) -> bool:
+        """Whether one group is believed to serve all keys, without checking their slots."""
+        return not self.sharded or self.is_unsharded_again
 
     @property
     def has_map(self) -> bool:
@@ -164,6 +170,7 @@ class Topology:
             if (placed := tuple(map(tuple, reply.get(b"placed", ())))) != self.placed:
                 self.placed, self.slot_of = placed, slot_function(placed)
             self.orders_pipelines = bool(reply.get(b"orders_pipelines"))
+            self.is_unsharded_again = not reply.get(b"sharded", 1)
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)
                 if self.eventual and self.home is self.first and address:  # any node accepts writes, so stay there

@@ -5,7 +5,7 @@ from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
 from raftkv.legacy import amends, replaces
 from raftkv.machine import stepper
-from raftkv.machine.shards import orders, transactions
+from raftkv.machine.shards import guard, orders, transactions
 from raftkv.machine.shards.state import ShardState
 from raftkv.protocol.replies import Reply
 from raftkv.rules import Rule
@@ -17,6 +17,12 @@ def _apply_order(newer: Rule, state: ShardState, context: Context, order: orders
     if isinstance(order, orders.Unshard):
         raise CommandError("this order about shards cannot be read")
     return newer(state, context, order)
+
+
+@replaces(guard.cross_slot_refusal)
+def _final_refusal(_version: int) -> guard.CrossSlotError:
+    """Without placement rules, a sender knew which keys share a slot."""
+    return guard.CrossSlotError()
 
 
 @replaces(transactions._add_to_sum)

@@ -47,8 +47,14 @@ class CrossSlotError(CommandError):
 
     code = "CROSSSLOT"
 
-    def __init__(self) -> None:
-        super().__init__(f"Keys in request don't hash to the same slot; {HASH_TAG_ADVICE}")
+    def __init__(self, end: str = "") -> None:
+        super().__init__(f"Keys in request don't hash to the same slot; {HASH_TAG_ADVICE}{end}")
+
+
+@versioned
+def cross_slot_refusal(_version: int) -> CrossSlotError:
+    """Return the guard's refusal. A sender with outdated placement rules tells it by its end, which no script can forge."""
+    return CrossSlotError(f". {NEEDS_OTHER_SLOTS}")
 
 
 def runs_again(reply: Reply) -> bool:
@@ -142,7 +148,7 @@ class SlotGuard:
         were sent while the cluster was unsharded are still arriving then.
         """
         if not context.keyspace.rebalancing or FOREIGN in self._states:
-            raise CrossSlotError
+            raise cross_slot_refusal(context.version)
         for slot in slots:
             if self._states[slot] != OWNED:
                 raise SlotError(slot)

@@ -7,7 +7,7 @@ import pytest
 from raftkv.client import ResponseError, UnknownOutcomeError
 from raftkv.client.effects import Exchanges, Outcome
 from raftkv.client.requests import Session
-from raftkv.errors import NEEDS_OTHER_SLOTS
+from raftkv.errors import NEEDS_OTHER_SLOTS, BusyError
 from tests.unit.client.policy_driver import PolicyDriver, commands_of, read, write
 from tests.unit.client.test_router import MAP, MOVED_TO_SELF, in_whole_keyspace
 
@@ -55,3 +55,16 @@ def test_the_shards_work_concurrently_beside_one_of_an_earlier_release(driver):
     next(flow)
     effect = flow.send(Outcome(in_whole_keyspace(ResponseError("ERR unknown command 'RAFT.PIPELINE', with args"))))
     assert isinstance(effect, Exchanges)
+
+
+def test_a_command_that_was_overtaken_during_the_first_add_fails_and_later_reads_run_again(driver):
+    """Only a node that lags behind the whole start of the add lets such a pipeline in."""
+    topology, requests = driver.policy.topology, [write("INCR", "b"), write("INCR", "c"), write("INCR", "b"), read()]
+    topology.sharded = False
+    flow = driver.policy.run(requests)
+    assert next(flow).assumes_unsharded
+    topology.sharded = True
+    flow.send(Outcome([MOVED_TO_SELF, 1, MOVED_TO_SELF, b"old"]))
+    flow.close()
+    assert [request.done for request in requests] == [True, True, False, False]
+    assert isinstance(requests[0].reply, BusyError)

@@ -127,9 +127,9 @@ def test_a_write_in_doubt_since_before_the_sharding_is_settled_before_it_becomes
     request.session, request.in_doubt = driver.policy.topology.first.session, True
     request.sequence = request.session.take()
     driver.policy.topology.first.nodes.learn("a:1", status)
-    assert driver.run([request], [ResponseError("CROSSSLOT no")], in_whole_keyspace(2)) == [2]
+    assert driver.run([request], [ResponseError("CROSSSLOT no")], [MAP, status], in_whole_keyspace(2)) == [2]
     assert driver.sent[0] == ("a:1", ["RAFT.SESSION RUN s0 1 0 DEL a b"])
-    assert driver.sent[1][1][1] == "RAFT.SESSION RUN s1 1 0 DEL a b"
+    assert driver.sent[2][1][1] == "RAFT.SESSION RUN s1 1 0 DEL a b"
 
 
 def test_a_node_without_transactions_across_slots_gives_crossslot(driver):

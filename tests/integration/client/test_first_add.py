@@ -1,0 +1,77 @@
+"""The pipelines of a client that connected before the cluster was sharded take effect in order."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from threading import Event
+
+from chaos.cluster import wait_until
+from raftkv.client import AsyncRaftKV, RaftKV
+
+
+class Counters:
+    """Keys in many slots that a client increments in turn. After each exchange, none may be ahead of an earlier one."""
+
+    def __init__(self, client, observer, name):
+        self.client, self.observer, self.rounds = client, observer, 0
+        self.keys = [f"{name}{number}" for number in range(20)]
+        perform = client._pool.perform
+
+        async def perform_async(exchange):
+            return self.check(await perform(exchange))
+
+        is_async = isinstance(client, AsyncRaftKV)
+        client._pool.perform = perform_async if is_async else lambda exchange: self.check(perform(exchange))
+
+    def check(self, outcome):
+        counts = [int(count or 0) for count in self.observer.mget(self.keys)]
+        assert counts == sorted(counts, reverse=True)
+        return outcome
+
+    def increment(self):
+        pipeline, self.rounds = self.client.pipeline(), self.rounds + 1
+        for key in self.keys:
+            pipeline.incr(key)
+        return pipeline.execute()
+
+    def increment_until(self, event):
+        while not event.is_set():
+            assert {*self.increment()} == {self.rounds}
+
+
+def test_pipelines_keep_their_order_during_and_after_an_add(make_sharded):
+    sharded = make_sharded(1, spares=2, fsync="no", session_ttl_s=1)  # a shard retires with its last session
+    addresses, is_added = sharded[0].addresses, Event()
+
+    async def run(stack):
+        observer, *clients = (stack.enter_context(RaftKV(addresses)) for _ in range(4))
+        idle, *busy = (Counters(client, observer, f"c{number}:") for number, client in enumerate(clients))
+        async with AsyncRaftKV(addresses) as client:
+            other = Counters(client, observer, "async:")
+            idle.increment()
+            await other.increment()
+            with idle.client.watch("b") as transaction, ThreadPoolExecutor() as pool:
+                idle.increment()  # on a second connection
+                workers = [pool.submit(item.increment_until, is_added) for item in busy]
+                try:
+                    sharded.add(1)
+                finally:
+                    is_added.set()
+                assert (sharded.owner("b"), transaction.get("b")) == (0, None)
+                assert [worker.result() for worker in workers] == [None] * 2
+            assert {*idle.increment()} == {3}
+            assert {*await other.increment()} == {2}
+        with idle.client.watch("b"), idle.client.watch("b") as transaction:  # on both connections
+            assert transaction.multi().incr("b").execute() == [1]
+
+    with ExitStack() as stack:
+        asyncio.run(run(stack))
+    sharded.remove(1)
+    wait_until(lambda: not sharded.status()["enabled"], "the cluster is unsharded again")
+    with RaftKV(addresses) as client, RaftKV(addresses) as observer:
+        again = Counters(client, observer, "again:")
+        again.increment()
+        sharded.add(2)
+        assert {*again.increment()} == {2}
