@@ -87,6 +87,9 @@ class BlockedCommand:
         try:
             argv = await self._pin_last_ids()
             while needs_other_slots(reply := await self._run_in_slot(argv)):  # because of a hook
+                if reply.startswith(_CROSSSLOT):  # or of other placement rules
+                    self._resolved.argv = argv
+                    break
                 if (reply := await self._run_now(argv, runs_hooks=True)) not in NILS or self._is_over:
                     break
         except RaftKVError as error:

@@ -35,6 +35,14 @@ class BlockedAcrossSlots(BlockedCommand):
 
     _waiting: asyncio.Future[bool] | None = None
 
+    @classmethod
+    def in_place_of(cls, command: BlockedCommand) -> BlockedAcrossSlots:
+        """Continue a command whose keys have turned out to be in several slots."""
+        other = cls(command._router, command._sender, command._resolved, 0)
+        other._deadline, other._is_ending = command._deadline, command._is_ending
+        other._is_abandoned = command._is_abandoned
+        return other
+
     def unblock(self) -> None:
         self._is_ending = True
         if self._waiting is not None:

@@ -266,6 +266,10 @@ class ProxyDispatcher(Dispatcher):
 
     async def _block(self, resolved: ResolvedCommand, command: BlockedCommand) -> bytes:
         client, reply = self.client, await command.run()
+        if needs_other_slots(reply) and self._blocked is not None:  # it was routed by outdated placement rules
+            command = BlockedAcrossSlots.in_place_of(command)
+            self._blocked = command, self._blocked[1]
+            reply = await command.run()
         is_gone = close_if_disconnected(self.connection, was_awaiting=client.blocked)
         error, self._unblocked_with = self._unblocked_with, None
         client.blocked, client.blocked_command, self._blocked = False, None, None
