@@ -9,10 +9,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from msgspec.structs import astuple
+
 from raftkv.commands.effects import Effect
 from raftkv.commands.registry import Argv, Context
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Handover
+from raftkv.protocol.change_merge import RULES
 from raftkv.store.keyspace import EVERY_KEY, type_name
 
 FILTERED_MAX: Final = 1024
@@ -41,13 +44,19 @@ class Marker(NamedTuple):
     """Slots have moved from or to this shard. Their keys get no changes of their own for that."""
 
     kind: bytes
-    """``give`` or ``take``; or ``known``, for what the shard knew about the slots before the stream started."""
+    """``give``, ``take`` or ``await``; or ``known``, for what the shard knew before the stream started."""
     first: int
     last: int
     other: int
     """The shard on the other side, or the owner."""
     epoch: int
     """The slots' new epoch, which pairs a take with its give."""
+
+
+def known_markers(machine: StateMachine) -> list[Marker]:
+    """Return the markers with which a stream starts."""
+    rules = [Marker(b"known", RULES, RULES, -1, machine.placing.revision)] if machine.placing.revision else []
+    return [Marker(b"known", *astuple(item)) for item in machine.shards.map.ranges()] + rules
 
 
 class Entry(NamedTuple):
@@ -173,6 +182,13 @@ class ChangeCollector(Generic[T]):
         """Record a marker. Call this from :attr:`ShardState.handover_listeners`."""
         kind = b"give" if handover.given else b"take"
         self._append(Marker(kind, handover.first, handover.last, handover.other, handover.epoch))
+
+    def rules_changed(self) -> None:
+        """Record markers. Call this from :attr:`PlacementState.listeners`."""
+        shards, revision = self._machine.shards, self._machine.placing.revision
+        self._append(Marker(b"give", RULES, RULES, shards.number or 0, revision))
+        for shard in shards.directory.live_shards:
+            self._append(Marker(b"await", RULES, RULES, shard.number, revision))
 
     def replaced(self) -> None:
         self._touched = None

@@ -17,7 +17,6 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
-from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -178,11 +177,10 @@ class IdempotencyCache:
                 return
             self._evict_oldest()
 
-    def awaits_retries(self, now_ms: int) -> bool:
-        """Return whether the newest result is still within its window."""
-        return any(
-            head.stamp_ms + head.window_ms > now_ms for head in map(_head, islice(reversed(self.by_name.values()), 1))
-        )
+    def last_retry_ms(self) -> int:
+        """Return the time until which any result with a slot is guaranteed to be kept."""
+        heads = map(_HEAD.unpack_from, self.by_name.values())
+        return max((stamp + window for _, _, stamp, window, place, _ in heads if place >= _FIRST_SLOT), default=0)
 
     def records_in(self, slots: range) -> Iterator[tuple[bytes, bytes]]:
         """Yield the names and records of ``slots``. The cache may change between the items."""

@@ -22,14 +22,13 @@ from struct import Struct
 from typing import BinaryIO, Final, TypeAlias
 
 import msgspec
-from msgspec.structs import astuple
 
 from persistence.archive import LogPosition, entries_after
 from persistence.files import OsFiles
 from persistence.points import plan_restore
 from raftkv.consensus.repair.aborts import Aborts
 from raftkv.errors import Position, RaftKVError
-from raftkv.machine.changes import ChangeCollector, Entry, Interest, InterestIndex, Marker
+from raftkv.machine.changes import ChangeCollector, Entry, Interest, InterestIndex, known_markers
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.arithmetic import check_past_entry
 from raftkv.offline.backup import translate_errors
@@ -133,9 +132,9 @@ def _send_changes(
             observes = True
             machine.observe(changes, wanted=True)
             machine.shards.handover_listeners.append(changes.handed_over)
+            machine.placing.listeners.append(changes.rules_changed)
             if index > 1 and machine.shards.number is not None:
-                known = [Marker(b"known", *astuple(item)) for item in machine.shards.map.ranges()]
-                parent.sendall(framed(index - 1, encode_msgpack(Entry([], known))))
+                parent.sendall(framed(index - 1, encode_msgpack(Entry([], known_markers(machine)))))
         aborts.replay(machine, index, payload)
         found = changes.take().get(index, [])
         if request.is_added_shard and machine.shards.number is None:

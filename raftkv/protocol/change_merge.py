@@ -5,6 +5,9 @@ until the source's stream has been delivered up to the give with the same epoch.
 streams cannot wait for each other in a cycle. Each stream begins with the shard's epochs at that point of its log, so one
 log index per shard is enough to resume.
 
+A change of the placement rules gives keys to other shards without a move. Its revision counts as the epoch of one more slot,
+RULES, which each shard gives and then awaits from all shards. Earlier releases ignore an ``await``.
+
 The Python client and the proxy each add their own connections to this.
 """
 
@@ -17,12 +20,13 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from raftkv.protocol.slots import SLOTS
 from raftkv.protocol.tokens import format_token
 
+RULES: Final = SLOTS
 ENDED: Final = 10**18 - 1
 """The position in the stream of a retired shard once all its changes have been delivered."""
 
 
 class Marker(NamedTuple):
-    """A new epoch of a range of slots. ``kind`` is ``give``, ``take`` or ``known``; see RAFT.WATCH."""
+    """A new epoch of a range of slots. ``kind`` is ``give``, ``take``, ``await`` or ``known``; see RAFT.WATCH."""
 
     kind: bytes
     first: int
@@ -83,7 +87,7 @@ class ShardStream:
 
     def pass_marker(self) -> None:
         """Remove the marker at the head of the stream."""
-        marker, self._epochs = self.entries.popleft()[1], self._epochs or [0] * SLOTS
+        marker, self._epochs = self.entries.popleft()[1], self._epochs or [0] * (RULES + 1)
         self._epochs[marker.first : marker.last + 1] = [marker.epoch] * (marker.last + 1 - marker.first)
 
     def has_given(self, take: Marker) -> bool:
@@ -158,7 +162,9 @@ class ChangeMerger(Generic[S]):
         return bool(stream.entries) and not self.is_starting and not isinstance(stream.entries[0][1], Marker)
 
     def _may_pass(self, item: object) -> bool:
-        return isinstance(item, Marker) and (item.kind != b"take" or self.streams[item.other].has_given(item))
+        if not isinstance(item, Marker):
+            return False
+        return item.kind not in {b"take", b"await"} or self.streams[item.other].has_given(item)
 
 
 def _started_before_a_move(streams: dict[int, S]) -> list[S]:

@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.machine.idempotency import IdempotencyCache
 from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transactions import TransactionState
@@ -34,12 +35,20 @@ class Adopt(msgspec.Struct, frozen=True, array_like=True):
     rules: tuple[PlacementRule, ...]
 
 
+class _Packed(Adopt, frozen=True, array_like=True):
+    unmovable_until_ms: Natural
+
+
+_UNUSED: Final = _Packed(0, (), 0)
+
+
 class Host(Protocol):
     """The parts of the state machine that depend on the slots of keys."""
 
     keyspace: Keyspace
     shards: ShardState
     transactions: TransactionState
+    idempotency: IdempotencyCache
     watches: Watches
     blocked: BlockedClients
 
@@ -50,8 +59,10 @@ class PlacementState:
     def __init__(self, host: Host) -> None:
         self._host = host
         self.revision = 0
+        self.unmovable_until_ms = 0
+        """Until then, an idempotency key may be recorded under a slot that its retry no longer has."""
         self.listeners: list[Callable[[], object]] = []
-        """Called after an order has changed the rules. They must not change replicated state."""
+        """Called on a shard at each step of a change of the rules. They must not change replicated state."""
 
     def apply(self, context: Context, args: Argv) -> Reply:
         try:
@@ -62,7 +73,11 @@ class PlacementState:
             raise CommandError("the directory of shards has changed", code="TRYAGAIN")
         if order.rules != context.keyspace.placement.rules:
             self._adopt(context.keyspace, Placement(order.rules))
-        self.revision = max(self.revision, order.revision)
+            self.unmovable_until_ms = max(self.unmovable_until_ms, self._host.idempotency.last_retry_ms())
+        if order.revision > self.revision:
+            self.revision = order.revision
+            for listener in self.listeners:
+                listener()
         return context.index
 
     def _adopt(self, keyspace: Keyspace, placement: Placement) -> None:
@@ -78,20 +93,19 @@ class PlacementState:
             raise CommandError(f"{nodes[0]} has yet to confirm its replies to blocked clients", code="TRYAGAIN")
         host.watches.drop_slots(0, SLOTS - 1)
         host.blocked.redirect(range(SLOTS))
-        for listener in self.listeners:
-            listener()
 
     @property
     def checksum(self) -> int:
         return xxh3_64_intdigest(packed) if (packed := self.packed()) else 0
 
     def packed(self) -> bytes:
-        rules = self._host.keyspace.placement.rules
-        return encode_msgpack(Adopt(self.revision, rules)) if self.revision or rules else b""
+        state = _Packed(self.revision, self._host.keyspace.placement.rules, self.unmovable_until_ms)
+        return encode_msgpack(state) if state != _UNUSED else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         try:
-            state = msgspec.msgpack.decode(packed, type=Adopt) if packed else Adopt(0, ())
+            state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _UNUSED
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvariantError(f"the placement rules of the snapshot are damaged: {error}") from error
         self.revision, keyspace.placement = state.revision, Placement(state.rules)
+        self.unmovable_until_ms = state.unmovable_until_ms

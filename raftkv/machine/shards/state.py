@@ -109,6 +109,12 @@ class Transactions(LockHolders, Protocol):
     def decisions(self) -> Sized: ...
 
 
+class Placing(Protocol):
+    """What a change of the placement rules leaves behind."""
+
+    unmovable_until_ms: int
+
+
 class Host(SlotData, Protocol):
     """The parts of the state machine that a move affects."""
 
@@ -121,6 +127,8 @@ class Host(SlotData, Protocol):
 
     @property
     def transactions(self) -> Transactions: ...
+    @property
+    def placing(self) -> Placing: ...
     def sharding_veto(self) -> str | None: ...
 
 
@@ -290,6 +298,12 @@ class ShardState:
             raise CommandError(
                 f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before the "
                 "upgrade have left idempotency_window_s",
+                code="TRYAGAIN",
+            )
+        if (wait_ms := self._host.placing.unmovable_until_ms - context.now_ms) > 0:
+            raise CommandError(
+                f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before the "
+                "placement rules changed have left idempotency_window_s",
                 code="TRYAGAIN",
             )
         # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.

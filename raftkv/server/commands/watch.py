@@ -8,7 +8,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command, lookup
 from raftkv.commands.traits import KeyPrefix
 from raftkv.errors import CommandError
-from raftkv.machine.changes import Interest
+from raftkv.machine.changes import Interest, known_markers
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.tokens import parse_token
@@ -98,11 +98,13 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     index = await context.node.watch_service.watch(client, interests, first, follows_moves=follows_moves)
     if not follows_moves:
         return index
-    ranges = shards.map.ranges() if context.node.watch_service.is_live(client) else []  # a replay sends its own
+    known = (
+        known_markers(context.node.machine) if context.node.watch_service.is_live(client) else []
+    )  # a replay sends its own
     return {
         b"index": index,
         b"shards": [[shard.number, int(shard.state == "retired")] for shard in shards.directory.shards],
-        b"slots": [[item.first, item.last, item.shard, item.epoch] for item in ranges],
+        b"slots": [[*marker[1:]] for marker in known],
     }
 
 

@@ -243,8 +243,8 @@ class Administration:
         _require_idle(directory)
         for number in (shard.number for shard in directory.live_shards):
             _check_may_place(f"shard {number}", (await self._gossip.describe(number)).report.status.cluster_version)
-        rules, warnings = await self._placer.plan(change, (await self._measure(directory)).owners)
-        return replace(directory, placing=rules), Plan(directory.revision, warnings=tuple(warnings))
+        rules = await self._placer.plan(change, (await self._measure(directory)).owners)
+        return replace(directory, placing=rules), Plan(directory.revision)
 
     async def _place_unsharded(self, change: Place | Unplace) -> Plan:
         """Log the rules at once, since this group owns all keys."""
@@ -256,10 +256,10 @@ class Administration:
             return Plan(0, dry_run=change.dry_run)
         await self._replica.version_barrier(PLACED_KEYS.start)
         _check_may_place("this cluster", self._replica.machine.cluster_version)
-        rules, warnings = await self._placer.plan(change, [0] * SLOTS)
+        rules = await self._placer.plan(change, [0] * SLOTS)
         if not change.dry_run:
             await self._placer.adopt(Adopt(0, rules))
-        return Plan(0, warnings=tuple(warnings), dry_run=change.dry_run)
+        return Plan(0, dry_run=change.dry_run)
 
     # ------------------------------------------------------------ asking the shards
     async def _require_no_move_to(self, target: int, directory: Directory) -> None:

@@ -172,18 +172,11 @@ LEAD: Final = Method[str, None]("lead", str, None, leader_only=True)
 
 
 # ---------------------------------------------------------------- placed keys
-class Obstacles(Struct, frozen=True):
-    """What speaks against a shard's adopting some placement rules."""
-
-    stranded: str
-    """Describes data that the shard holds, but would not own."""
-    has_idempotency_keys: bool
-
-
 ADOPT: Final = Method[Adopt, None]("adopt", Adopt, None, leader_only=True)
-FIND_OBSTACLES: Final = Method[tuple[PlacementRule, ...], Obstacles](
-    "obstacles", tuple[PlacementRule, ...], Obstacles, leader_only=True
+FIND_STRANDED: Final = Method[tuple[PlacementRule, ...], str](
+    "stranded", tuple[PlacementRule, ...], str, leader_only=True
 )
+"""Describes any data that the shard holds, but would not own under these rules."""
 
 
 # ---------------------------------------------------------------- administration

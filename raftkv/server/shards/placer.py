@@ -26,7 +26,7 @@ from raftkv.machine.shards.orders import SetDirectory
 from raftkv.machine.shards.placing import PLACEMENT, Adopt
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.gossip import Gossip, name_shard
-from raftkv.server.shards.messages import ADOPT, FIND_OBSTACLES, Obstacles, Place, Unplace
+from raftkv.server.shards.messages import ADOPT, FIND_STRANDED, Place, Unplace
 from raftkv.server.shards.mover import TRANSACTIONS_S
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
@@ -42,7 +42,6 @@ NAMES_MAX: Final = 64
 SEARCH_S: Final = 60.0
 RETRY_S: Final = 0.1
 IDLE_S: Final = 1.0
-_REPEATS: Final = "a request that was first sent before this change, with an idempotency key, can run again if it is repeated afterwards"
 
 
 def rule_named(rules: tuple[PlacementRule, ...], change: Place | Unplace) -> PlacementRule | None:
@@ -73,11 +72,11 @@ class Placer:
         self.errors: list[str] = []
         """What is holding up the change."""
         rpc.register_steps(ADOPT, self.adopt)
-        rpc.register_steps(FIND_OBSTACLES, self._find_obstacles)
+        rpc.register_steps(FIND_STRANDED, self._find_stranded)
 
     # ------------------------------------------------------------ shard 0
-    async def plan(self, change: Place | Unplace, owners: list[int]) -> tuple[tuple[PlacementRule, ...], list[str]]:
-        """Return the rules with one added or removed, and warnings. Raises CommandError if that is not possible."""
+    async def plan(self, change: Place | Unplace, owners: list[int]) -> tuple[PlacementRule, ...]:
+        """Return the rules with one added or removed. Raises CommandError if that is not possible."""
         replica, directory = self._replica, self._replica.state.directory
         rules = replica.machine.keyspace.placement.rules
         if isinstance(change, Unplace):
@@ -92,17 +91,14 @@ class Placer:
                 raise CommandError(f"shard {gatherer} owns no slot that a rule could use")
             rules = (*rules, PlacementRule(slot, change.prefixes, change.databases))
             _check_rules(Placement(rules), replica.machine.eventual)
-        shards = [] if replica.state.number is None else directory.live_shards
-        found = [] if shards else [await self._find_obstacles(rules)]
-        for number in (shard.number for shard in shards):
-            found.append(await self._rpc.request(number, FIND_OBSTACLES, rules, SEARCH_S))
-            if found[-1].stranded:
+        for shard in [] if replica.state.number is None else directory.live_shards:
+            if stranded := await self._rpc.request(shard.number, FIND_STRANDED, rules, SEARCH_S):
                 raise CommandError(
-                    f"shard {number} holds {found[-1].stranded}, which would belong to another shard, and a rule moves no "
-                    f"keys; nothing was done. Delete such keys, or move the slots 0-{SLOTS - 1} to shard {gatherer}, "
+                    f"shard {shard.number} holds {stranded}, which could belong to another shard, and a rule moves no "
+                    f"keys; nothing was done. Remove that data, or move the slots 0-{SLOTS - 1} to shard {gatherer}, "
                     "repeat this command, and rebalance"
                 )
-        return rules, [_REPEATS] * any(item.has_idempotency_keys for item in found)
+        return rules
 
     async def run(self) -> None:
         """Carry out the proposals of the directory, for as long as this node leads shard 0."""
@@ -133,7 +129,7 @@ class Placer:
         losers = [holder] if changed in final else [number for number in shards if number != holder]
         await self._have_adopt(losers, Adopt(directory.revision, proposed))
         for number in losers:
-            if stranded := (await self._rpc.request(number, FIND_OBSTACLES, proposed, SEARCH_S)).stranded:
+            if stranded := await self._rpc.request(number, FIND_STRANDED, proposed, SEARCH_S):
                 self._replica.log.warning("placement change withdrawn", reason=f"shard {number} holds {stranded}")
                 return replace(directory, placing=final)
         self._replica.log.info("placement rules changed", rules=len(proposed))
@@ -164,13 +160,9 @@ class Placer:
             if release is not None:
                 release()
 
-    async def _find_obstacles(self, rules: tuple[PlacementRule, ...]) -> Obstacles:
-        now_ms = await self._replica.barrier()
-        stranded = "" if self._replica.state.number is None else await self._find_stranded(Placement(rules))
-        return Obstacles(stranded, self._replica.machine.idempotency.awaits_retries(now_ms))
-
-    async def _find_stranded(self, placement: Placement) -> str:
-        """Describe any data that this shard holds, but does not own under ``placement``. Other work runs between the steps."""
+    async def _find_stranded(self, rules: tuple[PlacementRule, ...]) -> str:
+        """Describe any data that this shard holds, but does not own under ``rules``. Other work runs between the steps."""
+        now_ms, placement = await self._replica.barrier(), Placement(rules)
         machine, state, work = self._replica.machine, self._replica.state, 0
         for slot in range(SLOTS):
             if not state.is_valid:
@@ -186,4 +178,10 @@ class Placer:
             if (work := work + 1) >= KEYS_PER_STEP:
                 work = 0
                 await self._replica.sleep(0)
+        # A result does not record its key, so a retry is certain to find it only on a shard that has all keys.
+        if (
+            state.map.owners.count(state.number) < SLOTS
+            and (left_ms := machine.idempotency.last_retry_ms() - now_ms) > 0
+        ):
+            return f"idempotency keys for another {-(-left_ms // 1000)} s"
         return ""

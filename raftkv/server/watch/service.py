@@ -26,6 +26,7 @@ from raftkv.machine.changes import Change, ChangeCollector, Entry, Interest, Int
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Handover
 from raftkv.offline.replay import ReplayBase
+from raftkv.protocol.change_merge import RULES
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push
 from raftkv.server.client_state import Client, ContainedObserver
@@ -92,7 +93,7 @@ class WatchService(Component):
         self._soon = soon = asyncio.get_running_loop().call_soon
         self._changes = ChangeCollector(machine, self._interests, lambda: soon(self._deliver_pending), self._on_gap)
         machine.shards.handover_listeners.append(self._on_handover)
-        machine.placing.listeners.append(lambda: soon(self._on_placement))
+        machine.placing.listeners.append(self._on_placement)
         self._observer = ContainedObserver(self._changes, self._on_failure)
         self._failed = False
         """Whether a change may have been missed."""
@@ -220,7 +221,7 @@ class WatchService(Component):
         settings, unread, size = self._settings, watcher.client.buffers()[1], _size(entry.changes)
         if entry.markers and not watcher.follows_moves:
             watcher.sent_index = index - 1
-            self._end([watcher], ShardedError("slots have moved to another shard"))
+            self._end([watcher], ShardedError("slots have moved, or the placement rules have changed"))
         elif watcher.dropped is not None and index >= watcher.dropped[0]:
             last, reason = watcher.dropped
             if index == last:  # its other changes are obsolete, or belong to the next branch
@@ -242,9 +243,8 @@ class WatchService(Component):
             watcher.client.write(_message(index, entry))
 
     def _on_placement(self) -> None:
-        self._deliver_pending()
-        local = [watcher for watcher in self._watchers.values() if not watcher.follows_moves]
-        self._end(local, ShardedError("the placement rules have changed"))
+        if self._watchers:
+            self._changes.rules_changed()
 
     def _on_gap(self) -> None:
         self._deliver_pending()
@@ -350,6 +350,7 @@ def _by_watcher(
             if (
                 watcher.follows_moves
                 or watcher.predates_shards
+                or marker.first == RULES
                 or _may_lose_keys(watcher, marker, machine.keyspace.placement)
             ):
                 found[watcher].markers.append(marker)

@@ -1,15 +1,20 @@
 """``raftkv shards place`` on real shards, as the proxy port, the Python client and cluster clients see it."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 import redis
 from redis.cluster import RedisCluster
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from chaos.shards import ShardedCluster
-from raftkv.client import RaftKV
+from raftkv.client import RaftKV, ResponseError
 from raftkv.client.topology import Topology
+from raftkv.machine.shards.guard import CrossSlotError
+from raftkv.protocol.change_merge import ChangeMerger, ShardStream
+from tests.injected.outdated_rules import route_as_if_placed
 from tests.integration.cli.test_shards import shards
 from tests.integration.shards.test_shard_backup import restore, run
 from tests.ports import free_ports
@@ -171,3 +176,102 @@ def test_placed_keys_are_restored_exported_and_imported(make_sharded, tmp_path):
             assert (proxy.mget(KEYS + OTHERS), proxy.dbsize()) == (KEYS + OTHERS, 80)
     finally:
         new.close()
+
+
+def test_commands_that_were_routed_by_a_removed_rule_are_routed_again(make_sharded):
+    sharded = make_sharded(1, spares=1, fsync="no", proxy=True)
+    sharded[1].kill(0)
+    sharded[1].patches[0] = Patch.of(route_as_if_placed, "rq:")
+    sharded.heal()
+    sharded.add(1)
+
+    def both(db):
+        db.mset({"rq:a": 1, "rq:b": 2})
+        return db.pipeline(transaction=False).mset({"rq:a": 3, "rq:b": 4}).get("rq:b").delete("rq:a", "rq:b").execute()
+
+    def watched(db, *keys):
+        def body(transaction):
+            queue = transaction if (own := transaction.multi()) is None else own
+            queue.set("rq:a", 5).set("rq:b", 6).execute()
+
+        db.transaction(body, *keys)
+        return db.delete("rq:a", "rq:b")
+
+    def forged(db):
+        script = "redis.call('INCR', KEYS[1]); return redis.error_reply(ARGV[1])"
+        for text in (str(CrossSlotError()), "CROSSSLOT of my own"):
+            with pytest.raises((redis.ResponseError, ResponseError), match=text[10:20]):
+                db.eval(script, 2, "rq:{a}", "rq:{a}b", text)
+        return db.getdel("rq:{a}")
+
+    cases = [
+        (work, None),
+        (lambda db: both(db)[1:], [b"4", 2]),
+        (lambda db: db.pipeline(transaction=True).get("rq:a").get("rq:b").execute(), [None, None]),
+        (lambda db: db.eval("return #KEYS", 2, "rq:a", "rq:b"), 2),
+        (lambda db: db.blpop(["rq:a", "rq:b"], 0.05), None),
+        (lambda db: watched(db, "rq:a"), 2),
+        (lambda db: watched(db, "rq:a", "rq:b"), 2),
+        (forged, b"2"),
+    ]
+    shards(sharded, "place", "--prefix", "rq:", 0)
+    clients = [RaftKV(sharded[0].addresses) for _ in cases]
+    with proxy_of(sharded, 1) as proxy, ThreadPoolExecutor() as pool:
+        try:
+            for client in clients:
+                client.get("rq:a")
+            with pytest.raises(ResponseError, match="of my own"):
+                clients[0].eval(
+                    "return redis.error_reply('CROSSSLOT of my own' .. redis.call('INCR', KEYS[1]))", 2, "rq:n", "rq:m"
+                )
+            assert proxy.getdel("rq:n") == b"1"
+            shards(sharded, "unplace", "--prefix", "rq:")
+            for client, (run_case, expected) in zip(clients, cases, strict=True):
+                assert [run_case(proxy), run_case(client)] == [expected] * 2
+        finally:
+            for client in clients:
+                client.close()
+        pop = pool.submit(proxy.blpop, ["rq:b", "rq:a"], 10)
+        wait_until(lambda: pop.done() or proxy.info("clients")["blocked_clients"], "the client blocks")
+        proxy.rpush("rq:b", "job")
+        assert pop.result() == (b"rq:b", b"job")
+
+
+def test_a_creation_after_a_change_of_rules_follows_the_deletion_before_it(make_sharded):
+    sharded = make_sharded(2, fsync="no", proxy=True)
+    key, last = sharded.key_in(1, "rq:"), sharded.key_in(1, "last")
+
+    def start(stack, after):
+        merger, connections = ChangeMerger(ShardStream, after), []
+        for shard in (0, 1):
+            stream = merger.streams.setdefault(shard, ShardStream(shard, None))
+            connections.append(
+                redis.Connection(host="127.0.0.1", port=sharded[shard].ports[0], protocol=3, socket_timeout=20)
+            )
+            stack.callback(connections[-1].disconnect)
+            connections[-1].send_command(*stream.watch_command([b"PREFIX", b""], sharded=True))
+            stream.on_started(connections[-1].read_response())
+        return merger, connections
+
+    def deliver(merger, connections, shard, until):
+        """Receive the stream of one shard up to the command ``until``, and return what can then be delivered."""
+        stream = merger.streams[shard]
+        while not any(item[1] == until for _, item in stream.entries):
+            stream.on_changes(*connections[shard].read_response(push_request=True)[1:])
+        return [ready.entries.popleft()[1][1] for ready in iter(merger.next_stream, None)]
+
+    with proxy_of(sharded) as proxy, ExitStack() as stack:
+        live = start(stack, None)
+        before = {shard: stream.position for shard, stream in live[0].streams.items()}
+        proxy.set(key, 1)
+        proxy.delete(key)
+        shards(sharded, "place", "--prefix", "rq:", 0)
+        proxy.incr(key)
+        proxy.rpush(last, 1)
+        for watch in (live, start(stack, before)):
+            assert deliver(*watch, 0, b"incrby") == []
+            assert [cause for cause in deliver(*watch, 1, b"rpush") if cause != b"rpush"] == [b"set", b"del", b"incrby"]
+        with RaftKV(sharded[0].addresses) as client:  # only the stream that waits is from before the change
+            after = f"0:{before[0]},1:{live[0].streams[1].position}"
+            with client.changes(key, after=after) as changes:
+                assert next(changes).cause == "incrby"

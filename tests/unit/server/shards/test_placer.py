@@ -13,6 +13,7 @@ from raftkv.fast import plain_proxy, split_by_shard
 from raftkv.history.state import History
 from raftkv.machine.batch import PLAIN, TXN, Group
 from raftkv.machine.forced_eviction import in_common_order
+from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.placing import PLACEMENT
@@ -151,6 +152,46 @@ def test_keys_that_would_be_stranded_refuse_a_change_until_one_shard_has_them_al
         change(world, Rebalance())
         assert (sizes(world) == [0, 30, 0]) == bool(rules) == isinstance(request, Place)
         assert all(b"1" in bytes(str(write(world, "EXISTS", key)), "ascii") for key in KEYS)
+
+
+def once(group, key, name, window_s):
+    """Increment a key under an idempotency key, and return the reply."""
+    options = {"database": 0, "proto": 2, "window_ms": 1000 * window_s, "capacity": 1 << 20}
+    return bytes(group.apply(idempotent_group(b"", name, b"", [encoded(["INCR", key])], **options))[2])
+
+
+def test_an_idempotency_key_that_a_retry_would_miss_refuses_a_change(world):
+    key = next(key for key in KEYS if servers(world, key) == [2])
+    once(world[2], key, b"long", 5)
+    once(world[2], key, b"short", 0)
+    write(world, "DEL", key)
+    with pytest.raises(RaftKVError, match="shard 2 holds idempotency keys"):
+        world.change(Place(*RQ, 1, force=True))
+    world.wait(5)
+    world.change(Place(*RQ, 1))
+    once(world[2], key, b"late", 5)
+    write(world, "DEL", key)
+    assert world.finish()["placed"] == []
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_slots_stay_until_the_idempotency_keys_from_before_a_change_have_left_their_window(is_sharded):
+    world = World(spares=1)
+    if is_sharded:
+        world.add(1)
+        world.finish()
+        change(world, MoveSlots(0, SLOTS - 1, 0))
+    key = next(key for key in KEYS if key_slot(key.encode()) > 12_000)
+    first = once(world[0], key, b"name", 8)
+    change(world, Place(*RQ, 0))
+    state, other = world[0].machine.components[PLACEMENT], StateMachine()
+    other.components[PLACEMENT].restore(state.packed(), other.keyspace)
+    assert other.components[PLACEMENT].unmovable_until_ms == state.unmovable_until_ms
+    world.change(MoveSlots(8192, SLOTS - 1, 1)) if is_sharded else world.add(1)
+    world.wait(5)
+    assert once(world[0], key, b"name", 8) == first
+    assert "before the placement rules changed" in " ".join(world.status()["errors"])
+    world.finish()
 
 
 @pytest.mark.parametrize("seed", range(6))
