@@ -16,6 +16,7 @@ import json
 import re
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -61,6 +62,7 @@ from raftkv.machine.batch import (
     ALARM,
     DIGEST,
     FORWARDED,
+    IN_ORDER,
     OPEN,
     PLAIN,
     SESSION_ID_BYTES,
@@ -82,12 +84,14 @@ from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ceiling_group, evict_group, full_group, jobs_group, settings_group
 from raftkv.machine.modes import modes_group
+from raftkv.machine.packed import pack
 from raftkv.machine.plugins import PLUGINS, load_group
 from raftkv.machine.sessions import RENEW, RESULT, SENT, SESSIONS, Sessions
 from raftkv.machine.settings import configure_group
 from raftkv.machine.shards import orders, staged_values
 from raftkv.machine.shards import transaction_orders as two_phase
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
+from raftkv.machine.shards.placing import PLACEMENT, Adopt
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.transaction_sums import marked
 from raftkv.machine.shards.transfer import pack_slots
@@ -101,11 +105,13 @@ from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.replicator import SetDesired
+from raftkv.serialization import encode_msgpack
 from raftkv.server.access import files
 from raftkv.server.shards.transactions.replies import Merge, Merged, assemble, encode_layout
 from raftkv.store.cold import ColdStore
 from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION, FULL_SEARCH_VERSION
 from raftkv.store.jobs import JobLimits
+from raftkv.store.placement import PlacementRule
 from raftkv.store.rdb.rebuild import index_commands
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import value_type_of
@@ -477,10 +483,71 @@ def read_staged_values(machine: StateMachine) -> Any:
     return [lists, *map(repr, machine.transactions.staged.all)]
 
 
-def write_transaction_snapshot(path: Path, version: int = V10) -> None:
+def placement_entry(*, unshards: bool) -> bytes:
+    """Return an entry of cluster version 11 that places keys, and then unshards or leaves a change of rules open."""
+    shards = Shard(0, "c0"), Shard(1, "c1")
+    rules = PlacementRule(7, (b"rq:", b"job:")), PlacementRule(9, databases=(3,))
+    named = idempotent_group(
+        b"ada", b"n", b"p", [[b"INCR", b"rq:n"]], database=0, proto=2, window_ms=9000, capacity=999
+    )
+
+    def adopt(revision: int, count: int) -> Group:
+        return control_group(PLACEMENT, encode_msgpack(Adopt(revision, rules[:count])))
+
+    last = Directory(3, (shards[0], Shard(1, "c1", state="retired")), placement=rules)
+    groups = (
+        named,
+        adopt(0, 1),
+        orders.order_group(orders.Enlist(0, Directory(1, shards, placement=rules[:1]))),
+        orders.order_group(orders.SetDirectory(Directory(2, shards, placement=rules[:1], placing=rules))),
+        adopt(2, 2),
+        plain_group([b"MSET", b"rq:a", b"1", b"job:b", b"2"]),
+        *map(orders.order_group, (orders.SetDirectory(last), orders.Unshard()) if unshards else ()),
+    )
+    return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
+
+
+def packed_entry() -> bytes:
+    """Return an entry of cluster version 11 with an ordered pipeline, and with packed commands that commit or wait."""
+    first, second, third = (marked(two_phase.TransactionId(b"origin11", number, STAMP_MS)) for number in (1, 2, 3))
+    session = SessionRequest(bytes.fromhex(Sessions().open(10, 1, 0, STAMP_MS).decode()), 1, 0)
+
+    def part(key: bytes) -> two_phase.Part:
+        packed = pack(encode_commands([[b"SET", key, b"1"], [b"INCR", key], [b"GET", b"other"]]), 3, 2, ())
+        assert packed is not None
+        return two_phase.Part(0, [packed])
+
+    steps = (
+        two_phase.Prepare(first, 1, part(b"committed"), 2, 1, 1200),
+        two_phase.Commit(first),
+        two_phase.Decide(second, 1, part(b"decided"), 2, (), b""),
+        two_phase.Prepare(third, 1, part(b"locked"), 2, 1, 1200),
+    )
+    pipeline = plain_group(*([b"INCR", key] for key in (b"before", b"locked", b"behind")))
+    groups = (
+        orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))))),
+        Group(OPEN, 0, 0, b"", numbers=(60_000,)),
+        *map(two_phase.transaction_group, steps),
+        pipeline._replace(run=session, numbers=(2, IN_ORDER)),
+    )
+    return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
+
+
+def read_packed_entry(path: Path) -> Any:
     machine = StateMachine()
-    machine.apply(10, transaction_entry(version))
+    results = machine.apply(10, path.read_bytes())
+    outcomes = [msgspec.msgpack.decode(result, type=two_phase.Outcome) for result in results[2:-1]]
+    return {"results": [*map(repr, (*outcomes, results[-1]))], "keys": list(as_json(machine.keyspace))}
+
+
+def write_snapshot_after(path: Path, entry: bytes) -> None:
+    machine = StateMachine()
+    machine.apply(10, entry)
     write_machine_snapshot(path, machine)
+
+
+def write_transaction_snapshot(path: Path, version: int = V10) -> None:
+    write_snapshot_after(path, transaction_entry(version))
 
 
 def read_transaction_entry(path: Path) -> Any:
@@ -815,6 +882,7 @@ def read_snapshot(path: Path) -> Any:
         "kept_replies": machine.blocked.unconfirmed_bytes and read_kept_replies(machine),
         "origins": machine.origins.last,
         "shards": _shard_state(machine),
+        "placement": _placement(machine),
         "history": _history(machine),
         "hooks": _hooks(machine),
         "transactions": _transactions(machine),
@@ -836,12 +904,19 @@ def read_snapshot(path: Path) -> Any:
 def read_shard_orders(path: Path) -> Any:
     """Apply the orders to a new shard, and describe the result."""
     machine = StateMachine()
+    results = machine.apply(10, path.read_bytes())
+    found = {"history": _history(machine), "placement": _placement(machine)}
     return {
-        "results": machine.apply(10, path.read_bytes()),
+        "results": json.loads(json.dumps(results, default=repr)),
         "shards": _shard_state(machine),
         "keys": list(as_json(machine.keyspace)),
         "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
-    } | ({"history": history} if (history := _history(machine)) else {})
+    } | {name: value for name, value in found.items() if value}
+
+
+def _placement(machine: StateMachine) -> Any:
+    state, rules = machine.placing, machine.keyspace.placement.rules
+    return state.packed() and [state.revision, state.unmovable_until_ms, *map(repr, rules)]
 
 
 def _history(machine: StateMachine) -> Any:
@@ -859,7 +934,7 @@ def _hooks(machine: StateMachine) -> Any:
 
 def _shard_state(machine: StateMachine) -> Any:
     state = machine.shards
-    if state.number is None:
+    if state.directory_number is None:
         return None
     return msgspec.to_builtins([state.number, state.directory, state.map.ranges(), state.outgoing, state.incoming])
 
@@ -1018,6 +1093,7 @@ READERS = {
     "progress": read_progress,
     "orders": read_shard_orders,
     "transactions": read_transaction_entry,
+    "packed": read_packed_entry,
     "replies": lambda path: read_kept_replies(machine_with_kept_replies(path.read_bytes())),
     "staged": lambda path: read_staged_values(machine_with_staged_values(path.read_bytes())),
     "batch": lambda path: explain(path.read_bytes(), 1),
@@ -1114,6 +1190,13 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"staged-{V11}", lambda path: path.write_bytes(staged_entry())
     name = "snapshot-1-state-6-cluster-11-staged"
     yield name, lambda path: write_machine_snapshot(path, machine_with_staged_values(staged_entry()))
+    for subject, name, entry in (
+        ("placement", f"orders-{V11}-placement", placement_entry(unshards=False)),
+        ("unsharded", f"orders-{V11}-unsharded", placement_entry(unshards=True)),
+        ("packed", f"packed-{V11}", packed_entry()),
+    ):
+        yield name, lambda path, entry=entry: path.write_bytes(entry)
+        yield f"snapshot-1-state-6-cluster-11-{subject}", partial(write_snapshot_after, entry=entry)
     name = "snapshot-1-state-6-cluster-11-branches"
     yield name, lambda path: write_machine_snapshot(path, machine_with_reserved_copies())
     name = "snapshot-1-state-6-cluster-11-relatives"
