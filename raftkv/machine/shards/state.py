@@ -275,6 +275,8 @@ class ShardState:
         if directory.id != self.directory.id and self.number is not None:
             raise CommandError("the directory belongs to another sharded cluster")
         ahead = directory.revision - self.directory.revision
+        if self.number is None and directory.placing is not msgspec.UNSET:  # Unshard has overtaken this proposal
+            return False
         if ahead < 1 or (ahead > 1 and not self.number):
             return False
         if self.number is None and len(directory.live_shards) > 1:

@@ -113,6 +113,12 @@ def test_a_snapshot_holds_the_directory_without_the_number(is_fresh):
     assert other.shards.checksum not in {0, ShardMachine(0, ALONE).shards.checksum}
 
 
+def test_a_change_of_rules_that_was_planned_for_shards_is_planned_again():
+    node = ShardMachine(0, ALONE)
+    assert node.order(orders.Unshard())
+    assert not node.order(orders.SetDirectory(Directory(2, ALONE.shards, placing=())))
+
+
 def test_its_state_is_invalid_while_it_is_rebuilt():
     node = ShardMachine(0, ALONE)
     assert node.order(orders.Unshard())
