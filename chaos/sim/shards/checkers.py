@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import UNSET
+
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.node import Node
 from raftkv.machine.machine import StateMachine
@@ -135,6 +137,8 @@ def unfinished_work(machines: Mapping[str, StateMachine]) -> Iterator[str]:
         for source, incoming in state.incoming.items():
             if incoming.parts:
                 yield f"{node_id} holds staged keys of move {incoming.move} of shard {source}"
+        if state.directory.placing is not UNSET:
+            yield f"{node_id} is changing the placement rules, at revision {state.directory.revision}"
         if state.rebalancing:
             yield f"{node_id} is rebalancing, at revision {state.directory.revision}"
 
@@ -147,5 +151,5 @@ def check_placement(machines: Mapping[str, StateMachine]) -> None:
             raise Violation("leftover", f"{node_id} has frozen slots")
         for database in machine.keyspace.databases:
             for slot in range(SLOTS if database.size else 0):
-                if states[slot] != OWNED and (keys := [*database.bucket(slot)]):
+                if keys := [key for key in database.bucket(slot) if states[database.slot_of(key)] != OWNED]:
                     raise Violation("leftover", f"{node_id} holds {keys}, whose slot it does not own")

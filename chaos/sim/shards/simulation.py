@@ -63,6 +63,7 @@ class ShardedSimulation:
     """``size`` Raft groups of ``nodes`` nodes each, with their clients and their administrator."""
 
     ballast_keys = BALLAST_KEYS
+    ownership_type = Ownership
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class ShardedSimulation:
         self.timeline = timeline = Timeline()
         self.scheduler, self.trace = timeline.scheduler, timeline.trace
         self.tunnels = Tunnels(timeline, profile, Random(f"{self.label}/tunnels"))  # noqa: S311 -- seeded on purpose
-        self.ownership = Ownership(self.note, HOT_SLOTS)
+        self.ownership = self.ownership_type(self.note, HOT_SLOTS)
         self.agreement = CatalogAgreement()
         self.atomicity = Atomicity(timeline)
         self.history = History()

@@ -24,6 +24,7 @@ class ProxyProcess:
 
     clients_max = 1000
     clients = ClientRegistry()
+    account = SimpleNamespace(record_requests=lambda _requests, _started: None)
     access = SimpleNamespace(up_to_date=True)
 
     def __init__(

@@ -16,7 +16,7 @@ from chaos.sim.shards.transactions.client import is_transient
 from chaos.sim.shards.transactions.workloads import Access, AppendHistory, command_of
 from chaos.sim.shards.workloads import REFUSED, UNKNOWN, ShardClient, World
 from chaos.sim.workloads.blocking import Delivery
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.protocol.decoder import ReplyParser
@@ -68,6 +68,13 @@ class ProxyClient(ShardClient):
         proxy.loop.create_task(run())
         poll()
 
+    async def pipeline(self, commands: list[Argv], router: Router) -> bytes:
+        """Send commands as one pipeline, and return their replies."""
+        request, ended = _Pipeline(commands), asyncio.Event()
+        Scatter(router, self.sender, request, ended.set, writes=any(lookup(argv).write for argv in commands)).start()
+        await ended.wait()
+        return request.replies
+
     def _checked(self, reply: Any) -> Any:
         if not isinstance(reply, RaftKVError):
             self.world.groups[0].guards["proxied_replies"] += 1
@@ -114,18 +121,12 @@ class ProxyAppender(ProxyClient):
             for access, reply in zip(accesses, replies, strict=True):
                 self._history.record(self._number, [access], invoked, reply if reply in (REFUSED, UNKNOWN) else [reply])
 
-        work = partial(self._transaction if is_multi else self._pipeline, [*map(command_of, accesses)])
+        work = partial(self._transaction if is_multi else self.pipeline, [*map(command_of, accesses)])
         self.request(work, 1 if is_multi else len(keys), record)
 
     def _access(self, key: bytes) -> Access:
         self._count += 1
         return key, b"%d-%d" % (self._number, self._count) if self.rng.random() < 0.7 else b""
-
-    async def _pipeline(self, commands: list[Argv], router: Router) -> bytes:
-        request, ended = _Pipeline(commands), asyncio.Event()
-        Scatter(router, self.sender, request, ended.set, writes=any(argv[0] == b"RPUSH" for argv in commands)).start()
-        await ended.wait()
-        return request.replies
 
     async def _transaction(self, commands: list[Argv], router: Router) -> bytes:
         transactions = Transactions(router, cast("Client", SimpleNamespace(watches={}, eventual=False, db=0)))
@@ -223,15 +224,15 @@ class ProxyWorkloads:
 
     def __init__(self, world: World) -> None:
         self._world, self._history, self._jobs = world, AppendHistory(world), Jobs()
-        self._latest: dict[str, ProxyProcess] = {}
+        self.latest: dict[str, ProxyProcess] = {}
         self._all: list[ProxyProcess] = []
-        self.clients: list[ShardClient] = [ProxyAppender(world, at, self._latest, self._history) for at in range(2)]
+        self.clients: list[ShardClient] = [ProxyAppender(world, at, self.latest, self._history) for at in range(2)]
         if world.profile.needs_server_layer:
-            self.clients += [ProxyConsumer(world, at, self._latest, self._jobs) for at in range(3)]
+            self.clients += [ProxyConsumer(world, at, self.latest, self._jobs) for at in range(3)]
             self.clients.append(JobProducer(world, self._jobs))
 
     def start_proxy(self, node: ShardNode) -> None:
-        self._latest[node.id] = proxy = ProxyProcess(node, self._latest, self._jobs.on_pop)
+        self.latest[node.id] = proxy = ProxyProcess(node, self.latest, self._jobs.on_pop)
         self._all.append(proxy)
 
     def check_final_state(self) -> None:
