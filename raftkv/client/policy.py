@@ -29,7 +29,7 @@ import math
 import re
 import threading
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -285,6 +285,16 @@ class Policy:
             raise NodeStoppedError(f"{address} has stopped: {halted}")
         shard = self.topology.shard_at(address)
         return shard is not None and (shard.nodes.leader in {None, address} or self._spreads_reads)
+
+    def with_assumption(self, effect: Exchange, connection: Any) -> Exchange:
+        """Return ``effect``, or a copy that first tells the node whether ``connection`` assumes an unsharded cluster.
+        The caller drops that reply, which is an error from an earlier release.
+        """
+        assumes = effect.assumes_unsharded or (connection.assumes_unsharded and self.topology.seems_unsharded)
+        if assumes == connection.assumes_unsharded:
+            return effect
+        connection.assumes_unsharded, mode = assumes, pack((b"RAFT.KEYSPACE", b"UNSHARDED" if assumes else b"ANY"))
+        return replace(effect, payload=mode + effect.payload, replies=effect.replies + 1)
 
     def read_after(self, token: int | str) -> None:
         """Make later reads see the writes that ``token`` covers. An older token has no effect."""

@@ -27,8 +27,6 @@ _STRICT: Final = pack((b"RAFT.KEYSPACE", b"STRICT"))
 _FIRST_ATTEMPT: Final = pack((b"RAFT.KEYSPACE", b"FIRST"))
 _RETRY: Final = pack((b"RAFT.KEYSPACE", b"RETRY"))
 _OWN_SHARD: Final = pack((b"RAFT.KEYSPACE", b"SHARD"))
-ASSUMPTIONS: Final = {True: pack((b"RAFT.KEYSPACE", b"UNSHARDED")), False: pack((b"RAFT.KEYSPACE", b"ANY"))}
-"""Tell a node whether a connection assumes an unsharded cluster. The error from an earlier release is ignored."""
 PACKED_STATUS: Final = pack(tuple(STATUS))
 
 

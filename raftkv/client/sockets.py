@@ -17,7 +17,6 @@ from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots, Waiter
-from raftkv.client.requests import ASSUMPTIONS
 from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
@@ -219,14 +218,9 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
-            assumes = effect.assumes_unsharded or (
-                connection.assumes_unsharded and self._policy.topology.seems_unsharded
-            )
-            if assumes != connection.assumes_unsharded:
-                connection.assumes_unsharded = assumes
-                if (failure := connection.exchange(ASSUMPTIONS[assumes], 1, until).error) is not None:
-                    return Outcome((), failure, sent=False)
-            outcome = self._exchange(connection, effect, until)
+            sent = self._policy.with_assumption(effect, connection)
+            outcome = self._exchange(connection, sent, until)
+            outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = effect.reuse

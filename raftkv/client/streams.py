@@ -12,7 +12,6 @@ from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
 from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots
-from raftkv.client.requests import ASSUMPTIONS
 from raftkv.client.sockets import READ_BYTES, connection_error, excuse_short_timeout, split_address, surplus_outcome
 from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
@@ -195,14 +194,9 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
-            assumes = effect.assumes_unsharded or (
-                connection.assumes_unsharded and self._policy.topology.seems_unsharded
-            )
-            if assumes != connection.assumes_unsharded:
-                connection.assumes_unsharded = assumes
-                if (failure := (await connection.exchange(ASSUMPTIONS[assumes], 1, until)).error) is not None:
-                    return Outcome((), failure, sent=False)
-            outcome = await self._exchange(connection, effect, until)
+            sent = self._policy.with_assumption(effect, connection)
+            outcome = await self._exchange(connection, sent, until)
+            outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = effect.reuse

@@ -8,9 +8,9 @@ from raftkv.server.proxy import Router
 from raftkv.store.placement import Placement, PlacementRule
 
 
-def route_as_if_placed(prefix):
-    """The node's state machine and its coordinator have the true rules."""
-    placement = Placement((PlacementRule(0, (prefix.encode(),)),))
+def route_as_if_placed(word):
+    """``word`` is the rule's prefix. The node's state machine and its coordinator have the true rules."""
+    placement = Placement((PlacementRule(0, (word.encode(),)),))
     slot_of = Connection.slot_of.fget
     inject(Router, "placement", property(lambda _router: placement))
     inject(Connection, "slot_of", property(lambda self: slot_of(self) if self.redirects else placement[0]))

@@ -296,18 +296,13 @@ class ShardState:
             raise CommandError(f"shard {self.number} does not own the slots {order.first}-{order.last}")
         if max(self.map.epochs[order.first : order.last + 1]) >= _EPOCH_MAX:
             raise CommandError(f"the slots {order.first}-{order.last} have reached their last epoch")
-        if (wait_ms := self._host.idempotency.unmovable_until_ms - context.now_ms) > 0:
-            raise CommandError(
-                f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before the "
-                "upgrade have left idempotency_window_s",
-                code="TRYAGAIN",
-            )
-        if (wait_ms := self._host.placing.unmovable_until_ms - context.now_ms) > 0:
-            raise CommandError(
-                f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before the "
-                "placement rules changed have left idempotency_window_s",
-                code="TRYAGAIN",
-            )
+        for state, event in ((self._host.idempotency, "upgrade"), (self._host.placing, "placement rules changed")):
+            if (wait_ms := state.unmovable_until_ms - context.now_ms) > 0:
+                raise CommandError(
+                    f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before "
+                    f"the {event} have left idempotency_window_s",
+                    code="TRYAGAIN",
+                )
         # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
         self.last_move = max(self.last_move + 1, context.now_ms)
         self.outgoing = Move(self.last_move, order.first, order.last, order.target)

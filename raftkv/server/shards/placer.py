@@ -180,7 +180,7 @@ class Placer:
                 await self._replica.sleep(0)
         # A result does not record its key, so a retry is certain to find it only on a shard that has all keys.
         if (
-            state.map.owners.count(state.number) < SLOTS
+            state.map.owners.count(state.number or 0) < SLOTS
             and (left_ms := machine.idempotency.last_retry_ms() - now_ms) > 0
         ):
             return f"idempotency keys for another {-(-left_ms // 1000)} s"
