@@ -119,7 +119,7 @@ class Changes:
         if done is not None:
             if shard_in(done) != target:
                 raise RaftKVError(
-                    "the change was cancelled, or withdrawn because a shard holds keys or history that would belong to "
+                    "the change was cancelled, or withdrawn because a shard holds keys or other data that could belong to "
                     "another; the log of shard 0's leader says which"
                 )
             self._say("\n".join(render.rule_lines(done)) or "no keys are placed")

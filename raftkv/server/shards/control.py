@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from msgspec import UNSET
@@ -13,7 +14,17 @@ from raftkv.health import Health
 from raftkv.server.shards.administration import MEASURE_S, Administration, check_version
 from raftkv.server.shards.coordinator import Coordinator
 from raftkv.server.shards.gossip import Gossip
-from raftkv.server.shards.messages import CHANGE, DESCRIBE, Change, Description, Plan, ShardReport, ShardStatus
+from raftkv.server.shards.messages import (
+    CHANGE,
+    DESCRIBE,
+    Change,
+    Description,
+    Place,
+    Plan,
+    ShardReport,
+    ShardStatus,
+    Unplace,
+)
 from raftkv.server.shards.mover import Mover, outstanding
 from raftkv.server.shards.placer import Placer
 from raftkv.server.shards.replica import GroupStatus, Replica
@@ -138,7 +149,11 @@ class ShardControl:
                     check_version("this cluster", replica.machine.cluster_version)
                     status = replica.status()
                     own = [TunnelTarget(status.cluster_id, status.node_id, "")]
-                    return await self.rpc.request_group(own, CHANGE, change, timeout_s)
+                    plan = await self.rpc.request_group(own, CHANGE, change, timeout_s)
+                    if isinstance(change, Place | Unplace):  # a follower's status shows the rules of its own replica
+                        with suppress(RaftKVError):
+                            await replica.barrier()
+                    return plan
                 await self.gossip.describe(0)  # finds the leader with a short timeout
                 return await self.rpc.request(0, CHANGE, change, timeout_s)
             except RaftKVError as error:
