@@ -106,6 +106,7 @@ class Connection:
         self._closed = False
         self._parser = ReplyParser()
         self._address = address
+        self.assumes_unsharded = False
 
     def exchange(self, payload: bytes, count: int, until: float) -> Outcome:
         """Send ``payload``, read ``count`` replies before ``until`` (monotonic seconds)."""
@@ -217,7 +218,9 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
-            outcome = self._exchange(connection, effect, until)
+            sent = self._policy.with_assumption(effect, connection)
+            outcome = self._exchange(connection, sent, until)
+            outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = effect.reuse
@@ -239,7 +242,7 @@ class Pool:
             for at, effect in enumerate(effects):
                 with self._lock:
                     idle = None if effect.block_s or effect.is_nested else self._slots.take_idle(effect.address)
-                if idle is not None and idle.stale():
+                if idle is not None and (idle.stale() or idle.assumes_unsharded):
                     self.release(effect.address, idle, reusable=False)
                 elif idle is not None:
                     held[at] = idle

@@ -78,6 +78,7 @@ class Connection:
         self._plain = self._transport.get_extra_info("sslcontext") is None
         self._parser = ReplyParser()
         self._address = address
+        self.assumes_unsharded = False
 
     @classmethod
     async def open(cls, address: str, until: float, tls: SSLContext | None = None) -> Connection:
@@ -193,7 +194,9 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
-            outcome = await self._exchange(connection, effect, until)
+            sent = self._policy.with_assumption(effect, connection)
+            outcome = await self._exchange(connection, sent, until)
+            outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = effect.reuse

@@ -109,6 +109,12 @@ class Transactions(LockHolders, Protocol):
     def decisions(self) -> Sized: ...
 
 
+class Placing(Protocol):
+    """What a change of the placement rules leaves behind."""
+
+    unmovable_until_ms: int
+
+
 class Host(SlotData, Protocol):
     """The parts of the state machine that a move affects."""
 
@@ -121,6 +127,8 @@ class Host(SlotData, Protocol):
 
     @property
     def transactions(self) -> Transactions: ...
+    @property
+    def placing(self) -> Placing: ...
     def sharding_veto(self) -> str | None: ...
 
 
@@ -171,7 +179,8 @@ class ShardState:
     @property
     def is_valid(self) -> bool:
         """False from a failed apply until the state is rebuilt. An order may then be half applied, and later aborted."""
-        return self.number is None or self._host.keyspace.slot_states is not None
+        keyspace = self._host.keyspace
+        return self.directory_number is None or keyspace.slot_states is not None or keyspace.was_sharded
 
     def is_moving(self, slot: int) -> bool:
         """Return whether the slot is part of an open move from or to this shard."""
@@ -266,6 +275,8 @@ class ShardState:
         if directory.id != self.directory.id and self.number is not None:
             raise CommandError("the directory belongs to another sharded cluster")
         ahead = directory.revision - self.directory.revision
+        if self.number is None and directory.placing is not msgspec.UNSET:  # Unshard has overtaken this proposal
+            return False
         if ahead < 1 or (ahead > 1 and not self.number):
             return False
         if self.number is None and len(directory.live_shards) > 1:
@@ -285,12 +296,13 @@ class ShardState:
             raise CommandError(f"shard {self.number} does not own the slots {order.first}-{order.last}")
         if max(self.map.epochs[order.first : order.last + 1]) >= _EPOCH_MAX:
             raise CommandError(f"the slots {order.first}-{order.last} have reached their last epoch")
-        if (wait_ms := self._host.idempotency.unmovable_until_ms - context.now_ms) > 0:
-            raise CommandError(
-                f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before the "
-                "upgrade have left idempotency_window_s",
-                code="TRYAGAIN",
-            )
+        for state, event in ((self._host.idempotency, "upgrade"), (self._host.placing, "placement rules changed")):
+            if (wait_ms := state.unmovable_until_ms - context.now_ms) > 0:
+                raise CommandError(
+                    f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before "
+                    f"the {event} have left idempotency_window_s",
+                    code="TRYAGAIN",
+                )
         # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
         self.last_move = max(self.last_move + 1, context.now_ms)
         self.outgoing = Move(self.last_move, order.first, order.last, order.target)
