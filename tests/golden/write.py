@@ -76,7 +76,7 @@ from raftkv.machine.batch import (
     header,
     plain,
 )
-from raftkv.machine.blocked_clients import block_group
+from raftkv.machine.blocked_clients import NO_LOCK, block_group
 from raftkv.machine.components import control_group
 from raftkv.machine.database_use import claim_group, count_group
 from raftkv.machine.idempotency import idempotent_group
@@ -538,6 +538,35 @@ def read_packed_entry(path: Path) -> Any:
     results = machine.apply(10, path.read_bytes())
     outcomes = [msgspec.msgpack.decode(result, type=two_phase.Outcome) for result in results[2:-1]]
     return {"results": [*map(repr, (*outcomes, results[-1]))], "keys": list(as_json(machine.keyspace))}
+
+
+def pops_entry() -> bytes:
+    """Return an entry of cluster version 11 with a blocking pop for each kind of lock, and one whose lock has ended."""
+    locking, deciding = (marked(two_phase.TransactionId(b"origin11", number, STAMP_MS)) for number in (1, 2))
+    pop, locks = [b"BLPOP", b"queue", b"0"], two_phase.Part(0, keys=[b"queue"], writes=True)
+    decide = two_phase.Decide(deciding, 1, two_phase.Part(0, [pop, [b"INCR", b"pops"]]), 3, (), b"", True, STAMP_MS)
+    decision = two_phase.deciding_lock(decide, encode_command([b"queue", b"c"]), despite_oom=False)
+
+    def ask(client: int, lock: bytes) -> Group:
+        return block_group(b"n1/0123", client, 1, 0, 0, pop, None, lock)
+
+    groups = (
+        orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))))),
+        plain_group([b"RPUSH", b"queue", b"a", b"b", b"c", b"d"]),
+        ask(1, NO_LOCK),
+        two_phase.transaction_group(two_phase.Prepare(locking, 1, locks, 3, 0, 1200)),
+        ask(2, str(locking).encode()),
+        two_phase.transaction_group(two_phase.Prepare(deciding, 1, locks, 3, 0, 1200, two_phase.OPEN)),
+        ask(3, decision),
+        ask(4, decision),
+    )
+    return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
+
+
+def read_pops_entry(path: Path) -> Any:
+    machine = StateMachine()
+    machine.apply(10, path.read_bytes())
+    return {"blocked": [*map(repr, machine.blocked.packed())], "keys": list(as_json(machine.keyspace))}
 
 
 def write_snapshot_after(path: Path, entry: bytes) -> None:
@@ -1094,6 +1123,7 @@ READERS = {
     "orders": read_shard_orders,
     "transactions": read_transaction_entry,
     "packed": read_packed_entry,
+    "pops": read_pops_entry,
     "replies": lambda path: read_kept_replies(machine_with_kept_replies(path.read_bytes())),
     "staged": lambda path: read_staged_values(machine_with_staged_values(path.read_bytes())),
     "batch": lambda path: explain(path.read_bytes(), 1),
@@ -1181,6 +1211,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"orders-{V7}", write_shard_orders
     yield f"transactions-{V10}", lambda path: path.write_bytes(transaction_entry())
     yield "snapshot-1-state-6-cluster-10-transactions", write_transaction_snapshot
+    yield f"pops-{V11}", lambda path: path.write_bytes(pops_entry())
     yield f"transactions-{V11}", lambda path: path.write_bytes(transaction_entry(V11))
     yield "snapshot-1-state-6-cluster-11-transactions", lambda path: write_transaction_snapshot(path, V11)
     kept = kept_replies_entries()[1]

@@ -28,6 +28,7 @@ from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.gossip import Gossip, name_shard
 from raftkv.server.shards.messages import ADOPT, FIND_STRANDED, Place, Unplace
 from raftkv.server.shards.mover import TRANSACTIONS_S
+from raftkv.server.shards.preflight import find_compaction_rule
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.sizes import KEYS_PER_STEP
@@ -160,6 +161,12 @@ class Placer:
             if release is not None:
                 release()
 
+    async def _divided_compaction_rule(self, new: Placement) -> str:
+        old = Placement(self._replica.state.directory.placement or ())
+        return await find_compaction_rule(
+            self._replica, lambda db, one, other: old[db](one) == old[db](other) and new[db](one) != new[db](other)
+        )
+
     async def _find_stranded(self, rules: tuple[PlacementRule, ...]) -> str:
         """Describe any data that this shard holds, but does not own under ``rules``. Other work runs between the steps."""
         now_ms, placement = await self._replica.barrier(), Placement(rules)
@@ -178,6 +185,13 @@ class Placer:
             if (work := work + 1) >= KEYS_PER_STEP:
                 work = 0
                 await self._replica.sleep(0)
+        if pair := await self._divided_compaction_rule(placement):
+            if machine.keyspace.placement.rules == rules:  # it was created after the first search
+                return f"the compaction rule from {pair}"
+            raise CommandError(
+                f"the compaction rule from {pair} would end, because its series would be in two slots; nothing was done. "
+                "Delete it first, or give both series one hash tag and prefix"
+            )
         # A result does not record its key, so a retry is certain to find it only on a shard that has all keys.
         if (
             state.map.owners.count(state.number or 0) < SLOTS

@@ -108,7 +108,10 @@ async def ask_memory(rpc: Rpc, new: dict[int, TunnelTarget], number: int) -> Mem
 
 async def broken_by_sharding(replica: Replica) -> list[str]:
     """Return what relies on using several hash slots at once, in a cluster that is not sharded yet."""
-    return [*_functions(replica.machine.keyspace), *await _compaction_rules(replica)]
+    found, placement = [*_functions(replica.machine.keyspace)], replica.machine.keyspace.placement
+    if pair := await find_compaction_rule(replica, lambda db, one, other: placement[db](one) != placement[db](other)):
+        found.append(f"compaction rules between two slots will end, such as {pair}; give both keys one hash tag")
+    return found
 
 
 def _functions(keyspace: Keyspace) -> Iterator[str]:
@@ -130,8 +133,8 @@ def _functions(keyspace: Keyspace) -> Iterator[str]:
             )
 
 
-async def _compaction_rules(replica: Replica) -> list[str]:
-    """Name the first rule between two slots. Other work runs between the steps."""
+async def find_compaction_rule(replica: Replica, matches: Callable[[int, bytes, bytes], bool]) -> str:
+    """Name the first rule whose database, source and destination match. Other work runs between the steps."""
     keyspace, work = replica.machine.keyspace, 0
     for number, database in enumerate(keyspace.databases if keyspace.may_hold(TIME_SERIES) else ()):
         for slot in database.used_slots():
@@ -145,11 +148,7 @@ async def _compaction_rules(replica: Replica) -> list[str]:
                 if type(value) is ColdValue:
                     work += _COLD_READ_WORK
                     (value,) = value.store.load([value])
-                if others := [
-                    rule.destination
-                    for rule in value.rules
-                    if database.slot_of(rule.destination) != database.slot_of(key)
-                ]:
-                    pair = f"'{printable_arg(key)}' to '{printable_arg(others[0])}' in database {number}"
-                    return [f"compaction rules between two slots will end, such as {pair}; give both keys one hash tag"]
-    return []
+                for rule in value.rules:
+                    if matches(number, key, rule.destination):
+                        return f"'{printable_arg(key)}' to '{printable_arg(rule.destination)}' in database {number}"
+    return ""

@@ -154,6 +154,18 @@ def test_keys_that_would_be_stranded_refuse_a_change_until_one_shard_has_them_al
         assert all(b"1" in bytes(str(write(world, "EXISTS", key)), "ascii") for key in KEYS)
 
 
+def test_a_compaction_rule_that_would_end_refuses_a_change(world):
+    change(world, Place(*RQ, 1))
+    for argv in (["TS.CREATE", "rq:raw"], ["TS.CREATE", "rq:sum"]):
+        write(world, *argv)
+    assert not isinstance(write(world, "TS.CREATERULE", "rq:raw", "rq:sum", "AGGREGATION", "sum", 10), CommandError)
+    change(world, MoveSlots(0, SLOTS - 1, 1))
+    with pytest.raises(RaftKVError, match="compaction rule from 'rq:raw' to 'rq:sum' in database 0 would end"):
+        world.change(Unplace(*RQ))
+    write(world, "TS.DELETERULE", "rq:raw", "rq:sum")
+    assert not change(world, Unplace(*RQ))
+
+
 def once(group, key, name, window_s):
     """Increment a key under an idempotency key, and return the reply."""
     options = {"database": 0, "proto": 2, "window_ms": 1000 * window_s, "capacity": 1 << 20}
