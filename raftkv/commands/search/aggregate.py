@@ -6,7 +6,6 @@ from typing import Final
 
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Route, Routing
-from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.pipeline.cursors import CursorOptions, parse_cursor_options
 from raftkv.commands.search.pipeline.execution import Found, Request, Run, execute
 from raftkv.commands.search.pipeline.plan import Plan
@@ -52,8 +51,12 @@ class Aggregation(Request):
     def is_ranked(self) -> bool:
         return self.neighbours is not None
 
+    @property
+    def needs_statistics(self) -> bool:
+        return bool(self.plan.computed) and super().needs_statistics
+
     def find(self, ctx: Context, index: SearchIndex, *, is_shard: bool) -> Found:  # noqa: ARG002 -- an override
-        matches = Matches(ctx, index, self._parse_query(self._text, index), self.options.selection, self._work)
+        matches = self._matches(ctx, index, self._parse_query(self._text, index))
         if self.neighbours is not None:
             rows = self._nearest_rows(matches, self.neighbours.alias, matches.total)
         else:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -25,6 +26,7 @@ from raftkv.commands.search.pipeline.steps import sort_rows
 from raftkv.commands.search.query_tree import Clause, Intersection, Nearest, Query, Selection, VectorRange
 from raftkv.commands.search.request import Arguments, QueryOptions
 from raftkv.commands.search.results import Result
+from raftkv.commands.search.statistics import Statistics
 from raftkv.commands.traits import always
 from raftkv.errors import CommandError, module_error
 from raftkv.indexes.expressions.values import format_number, to_number
@@ -209,12 +211,18 @@ class Hybrid(Request):
         text, restriction = self._parse_query(self._text, index), self._parse_query(self._restriction, index)
         if self.neighbours is not None:
             raise module_error("Vector expressions are not allowed in SEARCH and FILTER of FT.HYBRID; use VSIM")
-        near = Matches(ctx, index, self._vector_query(restriction.clause), Selection(dialect=2), self._work)
+        match_text = partial(self._matches, ctx, index, text, scores_tags=False)  # as in Redis
+        matches = None if self.known is None else match_text()
+        if self.statistics.own is not None:  # this round needs no vectors
+            return Found(Batch(0, []), {})
+        near = Matches(
+            ctx, index, self._vector_query(restriction.clause), Selection(dialect=2), self._work, Statistics()
+        )
         rows = {row.key: row for row in self._nearest_rows(near, _DISTANCE, self._vector_window)}
         for row in rows.values():
             assert row.distance is not None
             row.rank = 1 / (1 + row.distance) if indexed.field.vector.metric == "L2" else (2 - row.distance) / 2
-        matches = Matches(ctx, index, text, self.options.selection, self._work, scores_tags=False)  # as in Redis
+        matches = matches or match_text()
         for key in matches.best(self._window):
             self._work.spend(ROW_STEPS)
             rows.setdefault(key, Row(key)).score = float(matches.score(key))

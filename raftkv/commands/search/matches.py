@@ -15,7 +15,8 @@ from raftkv.commands.search.number_sets import KeySet, difference, locate
 from raftkv.commands.search.query_tree import Query, Selection
 from raftkv.commands.search.ranking import lowest_keys, shortlist
 from raftkv.commands.search.results import SortValue, ordered
-from raftkv.commands.search.scoring import coarse_rarity, scores
+from raftkv.commands.search.scoring import coarse_rarity, normalized, scores
+from raftkv.commands.search.statistics import Statistics
 from raftkv.errors import module_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.numbering import Floats, Numbers, take
@@ -24,6 +25,7 @@ from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 _SORT_STEPS: Final = 2
 _TERM_STEPS: Final = 5
+_NORM: Final = "BM25STD.NORM"
 
 
 class Matches:
@@ -36,12 +38,14 @@ class Matches:
         query: Query,
         selection: Selection,
         work: WorkBudget,
+        whole: Statistics,
         *,
         scores_tags: bool = True,
     ) -> None:
         self._db, self._index, self._selection, self._work = ctx.db, index, selection, work
+        self._whole, self._nearest = whole, query.nearest
         self._matcher = matcher = Matcher(
-            index, selection, work, approximate=ctx.keyspace.local, scores_tags=scores_tags
+            index, selection, work, whole, approximate=ctx.keyspace.local, scores_tags=scores_tags
         )
         self._root = matcher.match(query.clause)
         self._subset = self._live(None if self._root is None else self._root.numbers)
@@ -52,6 +56,11 @@ class Matches:
         self.total = len(index.keys if self._subset is None else self._subset)
         self.distances: Mapping[bytes, Mapping[bytes, float]] = matcher.distances
         """The vector distances that the query has named, by name and key."""
+        if whole.is_counting:
+            whole.documents(index)
+            whole.lengths(index)
+        elif whole.own is not None and self.total and selection.scorer == _NORM:
+            _ = self._scores  # reports the highest
 
     def _live(self, numbers: Numbers | None) -> Numbers | None:
         """Apply INKEYS, and drop the keys that have expired."""
@@ -83,7 +92,15 @@ class Matches:
     @cached_property
     def _scores(self) -> Floats:
         numbers = self._index.numbering.numbers_of(self._index.keys[:1]) if self._is_uniform else self._numbers
-        return scores(self._index, self._root or Node(Kind.EVERYTHING, numbers), numbers, self._selection, self._work)
+        root, nearest = self._root or Node(Kind.EVERYTHING, numbers), self._nearest
+        found = scores(self._index, root, numbers, self._selection, self._work, self._whole)
+        if self._selection.scorer != _NORM:
+            return found
+        peaks = [(0.0, b"", float(found.max()))]
+        if nearest is not None:
+            keys, distances = self._index.numbering.keys_of(numbers), self.distances[nearest.alias]
+            peaks = [(distances[key], key, score) for key, score in zip(keys, found.tolist(), strict=True)]
+        return normalized(found, self._whole.highest(peaks, None if nearest is None else nearest.k))
 
     def score(self, key: bytes) -> float:
         """Return the score of a match."""
@@ -131,7 +148,7 @@ class Matches:
             self._work.spend(_TERM_STEPS + len(node.sources) // 4)
             _, counts, choices = node.statistics
             count = counts[0 if choices is None else choices[node.numbers.searchsorted(number)]]
-            rarity = float(coarse_rarity(len(self._index.keys), count))
+            rarity = float(coarse_rarity(self._whole.documents(self._index), count))
             for word in node.words - {b""}:
                 words.setdefault(word, (place, rarity))
         return words

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import compress
 from typing import Final, TypeVar
 
 from raftkv.commands.args import printable_arg
@@ -17,6 +18,7 @@ from raftkv.commands.search.match_tree import Kind, Node
 from raftkv.commands.search.number_sets import KeySet, charge, difference, kept, locate, nothing, union
 from raftkv.commands.search.proximity import within_slop
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
+from raftkv.commands.search.statistics import Statistics
 from raftkv.commands.search.vocabulary import Vocabulary
 from raftkv.errors import CommandError, module_error
 from raftkv.indexes.fields.base import FieldIndex
@@ -66,11 +68,18 @@ class Matcher:
     """Evaluates the clauses of one query. Its results include keys that have expired but are not yet removed."""
 
     def __init__(
-        self, index: SearchIndex, selection: Selection, work: WorkBudget, *, approximate: bool, scores_tags: bool
+        self,
+        index: SearchIndex,
+        selection: Selection,
+        work: WorkBudget,
+        whole: Statistics,
+        *,
+        approximate: bool,
+        scores_tags: bool,
     ) -> None:
         self._index, self._selection, self._work, self._approximate = index, selection, work, approximate
         self._stopwords = frozenset() if selection.keeps_stopwords else index.schema.stopwords
-        self._scores_tags = scores_tags
+        self._whole, self._scores_tags = whole, scores_tags
         self._is_legacy = index.schema.format == 1
         self._split: dict[bytes, list[bytes]] = {}
         self.distances: dict[bytes, dict[bytes, float]] = {}
@@ -81,6 +90,8 @@ class Matcher:
         pruned = self._pruned(clause) or tree.Union(())
         if filters := self._selection.filters:
             pruned = tree.Intersection(filters if isinstance(pruned, tree.Everything) else (pruned, *filters))
+        if self._whole.is_counting:
+            return self._match(pruned, nothing())
         return None if isinstance(pruned, tree.Everything) else self._match(pruned, None)
 
     def nearest(self, query: tree.Nearest, within: Numbers | None) -> Numbers:
@@ -149,11 +160,11 @@ class Matcher:
             case tree.Phrase():
                 return self._phrase(clause, within, 1.0)
             case tree.Affix(scope, pattern):
-                words = Vocabulary(self._index, self._text_fields(scope), self._work)
-                return words.read(words.matching(pattern._replace(text=fold(pattern.text))), within)
+                words = self._vocabulary(self._text_fields(scope))
+                return words.read(words.matching(pattern._replace(text=fold(pattern.text))), within, pattern)
             case tree.Fuzzy(scope, text, distance):
-                words = Vocabulary(self._index, self._text_fields(scope), self._work)
-                return words.read(words.similar(fold(text), distance), within)
+                words = self._vocabulary(self._text_fields(scope))
+                return words.read(words.similar(fold(text), distance), within, clause)
             case tree.Tags():
                 return self._tags(clause, within)
         node = self._condition(clause, within)
@@ -177,13 +188,14 @@ class Matcher:
 
     def _any(self, nodes: Sequence[Node]) -> Node:
         size = sum([node.size for node in nodes])
-        nodes = [node for node in nodes if len(node.numbers) or self._is_legacy]  # format 1 scores every word
+        if not self._is_legacy:  # format 1 scores every word
+            nodes = [*compress(nodes, self._whole.matched_anywhere([len(node.numbers) > 0 for node in nodes]))]
         return Node(Kind.ANY, union([node.numbers for node in nodes], self._work), nodes, size=size)
 
     def _estimate(self, clause: Clause) -> int:
         """Return a rough number of matches, by which the clauses of an intersection are ordered."""
         self._work.spend(1)
-        everything = len(self._index.keys)
+        everything, total = self._whole.documents(self._index), self._whole.total
         match clause:
             case tree.Intersection(children):
                 return min(map(self._estimate, children))
@@ -193,14 +205,18 @@ class Matcher:
                 return self._estimate(child)
             case tree.Range(name, low, high):
                 numbers = self._field(name, NumericIndex)
-                return 0 if numbers is None or low > high else numbers.count_between(low, high)
+                return 0 if numbers is None or low > high else total(clause, numbers.count_between(low, high))
             case tree.Tags(name, patterns) if all(map(_is_literal, patterns)):
                 tags = self._field(name, TagIndex)
                 self._work.spend(len(patterns))
-                return 0 if tags is None else sum([tags.count(tags.normalize(item.text)) for item in patterns])
+                return (
+                    0
+                    if tags is None
+                    else total(clause, sum([tags.count(tags.normalize(item.text)) for item in patterns]))
+                )
             case tree.Phrase(_, text) if len(words := self._words(text)) == 1:
                 self._work.spend(len(self._index.texts))
-                return min(sum([field.count(words[0]) for field in self._index.texts]), everything)
+                return min(total(clause, sum([field.count(words[0]) for field in self._index.texts])), everything)
             case tree.Phrase() | tree.Affix() | tree.Fuzzy() | tree.Tags() | tree.GeoRadius():
                 return everything // 8
         return everything + 1
@@ -271,17 +287,20 @@ class Matcher:
         self.distances[alias] = found
 
     # ------------------------------------------------------------ words and tags
+    def _vocabulary(self, fields: Sequence[TermIndex]) -> Vocabulary:
+        return Vocabulary(self._index, fields, self._work, self._whole)
+
     def _tags(self, clause: tree.Tags, within: Numbers | None) -> Node:
         field = self._field(clause.name, TagIndex)
         if field is None:
             return self._any(())
-        tags, nodes = Vocabulary(self._index, [field], self._work), []
+        tags, nodes = self._vocabulary([field]), []
         for pattern in clause.patterns:
             text = field.folded(_trimmed(pattern))
             if not text and _is_literal(pattern):
                 _require_empty_values(field)
             terms = [tags.word(text)] if _is_literal(pattern) else tags.matching(pattern._replace(text=text))
-            nodes.append(tags.read(terms, within))
+            nodes.append(tags.read(terms, within, pattern))
             nodes[-1].weight = float(self._scores_tags)
         return self._any(nodes)
 
@@ -307,7 +326,7 @@ class Matcher:
         self, words: list[bytes], fields: list[TextIndex], positioned: list[TextIndex], within: Numbers | None
     ) -> Node:
         self._work.spend(_PHRASE_WORD_STEPS * len(words))
-        vocabulary, children = Vocabulary(self._index, fields, self._work), []
+        vocabulary, children = self._vocabulary(fields), []
         for word in words:
             children.append(vocabulary.read([vocabulary.word(word)], within))
             within = children[-1].numbers
@@ -319,7 +338,7 @@ class Matcher:
         self, clause: tree.Phrase, word: bytes, fields: list[TextIndex], within: Numbers | None, weight: float
     ) -> Node:
         """Match a word, its synonyms and the words with its stem. As in Redis, only the word itself has the weight."""
-        vocabulary, selection = Vocabulary(self._index, fields, self._work), self._selection
+        vocabulary, selection = self._vocabulary(fields), self._selection
         node = vocabulary.read([vocabulary.word(word)], within)
         node.weight = weight
         if clause.is_exact or not word or selection.verbatim:
@@ -331,5 +350,5 @@ class Matcher:
             others.append(vocabulary.forms(root))
             if root != word:  # Redis leaves out NOSTEM fields only if the query names fields
                 others.append(vocabulary.word(root, if_stemmed=clause.scope is not None))
-        nodes = [vocabulary.read([term], within) for term in others if term]
+        nodes = [vocabulary.read([term], within) for term in others if vocabulary.exists(term)]
         return self._any([node, *nodes]) if nodes else node

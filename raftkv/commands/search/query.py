@@ -8,7 +8,6 @@ from typing import Any
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Route, Routing
 from raftkv.commands.search.highlighting import highlighter
-from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.pipeline.execution import PARTIAL, SHARD_ROWS_MAX, Found, Request, Run, execute
 from raftkv.commands.search.pipeline.plan import Plan
 from raftkv.commands.search.pipeline.rows import ROW_STEPS, Batch, Row
@@ -44,6 +43,12 @@ class Search(Request):
     def _is_descending(self) -> bool:
         return self._order is None or self.options.descending
 
+    @property
+    def needs_statistics(self) -> bool:
+        options = self.options
+        uses_scores = self._order is None or b"WITHSCORES" in options.flags
+        return options.count > 0 and (bool(options.summaries) or (uses_scores and super().needs_statistics))
+
     def _plan_content(self) -> None:
         options, content = self.options, self.plan.content
         content.has_payload = b"WITHPAYLOADS" in options.flags
@@ -65,7 +70,7 @@ class Search(Request):
             )
         if is_shard:
             page = slice(0, nearest.k if nearest else page.stop if self.options.count else 0)
-        matches = Matches(ctx, index, query, self.options.selection, self._work)
+        matches = self._matches(ctx, index, query)
         stop = page.stop if page.start < min(page.stop, matches.total) else 0
         ranked: list[tuple[bytes, Any]]
         if self._order is None:

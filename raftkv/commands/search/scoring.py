@@ -18,6 +18,7 @@ from raftkv.commands.search.match_tree import Kind, Node, TermStatistics
 from raftkv.commands.search.number_sets import charge, locate
 from raftkv.commands.search.proximity import spreads
 from raftkv.commands.search.query_tree import Selection
+from raftkv.commands.search.statistics import Statistics
 from raftkv.indexes import postings
 from raftkv.indexes.fields.terms import GAP
 from raftkv.indexes.numbering import Floats, Numbers, take
@@ -55,22 +56,38 @@ def _tanh(values: Floats) -> Floats:
     return result
 
 
-def scores(index: SearchIndex, root: Node, numbers: Numbers, selection: Selection, work: WorkBudget) -> Floats:
-    """Return the score of each of ``numbers``, which must be matches of ``root``."""
+def normalized(found: Floats, highest: float) -> Floats:
+    """Return the scores of BM25STD.NORM, given the highest of all matches."""
+    import numpy as np
+
+    with np.errstate(all="ignore"):
+        found = found / highest if highest > 0 else found
+    found[np.isnan(found)] = 0
+    return found
+
+
+def scores(
+    index: SearchIndex, root: Node, numbers: Numbers, selection: Selection, work: WorkBudget, whole: Statistics
+) -> Floats:
+    """Return the score of each of ``numbers``, which must be matches of ``root``. BM25STD.NORM is not yet normalized."""
     import numpy as np
 
     charge(work, len(numbers))
     with np.errstate(all="ignore"):  # weights can overflow
-        found = _Scorer(index, numbers, selection, work).scores(root) + np.zeros(len(numbers))
+        found = _Scorer(index, numbers, selection, work, whole).scores(root) + np.zeros(len(numbers))
     found[np.isnan(found)] = 0
     return found
 
 
 class _Scorer:
-    def __init__(self, index: SearchIndex, numbers: Numbers, selection: Selection, work: WorkBudget) -> None:
+    def __init__(
+        self, index: SearchIndex, numbers: Numbers, selection: Selection, work: WorkBudget, whole: Statistics
+    ) -> None:
         self._index, self._numbers, self._selection, self._work = index, numbers, selection, work
         self._family = selection.scorer.partition(".")[0]
-        self._mean_length = sum([field.total_length * field.frequency for field in index.texts]) / len(index.keys)
+        self._whole, self._documents = whole, whole.documents(index)
+        self._words = dict(zip(index.texts, whole.lengths(index), strict=True))
+        self._mean_length = sum([words * field.frequency for field, words in self._words.items()]) / self._documents
 
     def scores(self, root: Node) -> _Values:
         import numpy as np
@@ -103,8 +120,6 @@ class _Scorer:
         if self._selection.scorer == "BM25STD.TANH":
             charge(self._work, 2 * len(self._numbers))
             return _tanh(np.atleast_1d(1 / self._selection.tanh_factor * found))
-        if self._selection.scorer == "BM25STD.NORM" and (highest := float(np.fmax.reduce(np.atleast_1d(found)))) > 0:
-            return found / highest
         return found
 
     def _sum(self, node: Node, numbers: Numbers, rows: Numbers | None) -> _Values:
@@ -162,7 +177,7 @@ class _Scorer:
         return rarities[0] if statistics.choices is None else np.array(rarities).take(statistics.choices[at])
 
     def _rarity(self, count: int) -> float:
-        documents = len(self._index.keys)
+        documents = self._documents
         if self._family != "BM25STD":
             return coarse_rarity(documents, count)
         self._work.spend(_LOGARITHM_STEPS)
@@ -222,11 +237,11 @@ class _Scorer:
         """Return the scores of format 1, in which only words count, and each field has its own statistics."""
         import numpy as np
 
-        total, documents = np.zeros(len(self._numbers)), len(self._index.keys)
+        total, documents = np.zeros(len(self._numbers)), self._documents
         rarities: dict[int, float] = {}
         for field, word, weight in root.searched_words():
-            count = field.count(word)
-            charge(self._work, 2 * count)
+            charge(self._work, 2 * field.count(word))
+            count = self._whole.total((field.field.name, word), field.count(word))
             if count not in rarities:
                 self._work.spend(_LOGARITHM_STEPS)
                 rarities[count] = float(_DECIMALS.ln(_DECIMALS.divide(2 * documents + 2, 2 * count + 1)))
@@ -235,6 +250,6 @@ class _Scorer:
                 numbers, frequencies = postings.read([field.postings[word]])
                 at = locate(numbers, self._numbers, self._work)
                 numbers, frequencies = numbers.take(at), frequencies.take(at)
-                damping = 1.2 * (1 - B + B * take(field.lengths, numbers) / (field.total_length / documents))
+                damping = 1.2 * (1 - B + B * take(field.lengths, numbers) / (self._words[field] / documents))
                 total[locate(self._numbers, numbers, self._work)] += factor * (frequencies / (frequencies + damping))
         return total

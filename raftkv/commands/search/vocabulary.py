@@ -10,13 +10,13 @@ from typing import Final, TypeAlias
 from raftkv.commands.search.match_tree import Kind, Node, Source, TermStatistics
 from raftkv.commands.search.number_sets import charge, kept, locate, nothing, run_starts
 from raftkv.commands.search.query_tree import Pattern
+from raftkv.commands.search.statistics import Statistics
 from raftkv.indexes import postings
 from raftkv.indexes.fields.terms import TermIndex, TextIndex
 from raftkv.indexes.numbering import Numbers, take
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.work import SEARCH_QUERY, WorkBudget
 
-Term: TypeAlias = Sequence[Source]
 _Selector: TypeAlias = Callable[[Collection[bytes]], list[bytes]]
 
 _AFFIX_BYTES_MIN: Final = 2
@@ -37,7 +37,19 @@ _CHARACTER_COMPARISONS: Final = 32
 _COMPARISONS_PER_STEP: Final = 1024
 
 
-def _tallied(term: Term, sizes: list[int], numbers: Numbers, frequencies: Numbers) -> tuple[Numbers, TermStatistics]:
+class Term(list[Source]):
+    """The sources of a word, stem or synonym group, and a name by which all shards know it."""
+
+    __slots__ = ("name",)
+
+    def __init__(self, name: bytes, sources: Iterable[Source]) -> None:
+        super().__init__(sources)
+        self.name = name
+
+
+def _tallied(
+    term: Sequence[Source], sizes: list[int], numbers: Numbers, frequencies: Numbers
+) -> tuple[Numbers, TermStatistics]:
     """Combine the postings of a common term, with the same result as :meth:`Vocabulary._merged`."""
     import numpy as np
 
@@ -51,20 +63,31 @@ def _tallied(term: Term, sizes: list[int], numbers: Numbers, frequencies: Number
     return found, TermStatistics(totals.take(found), [int(np.count_nonzero(totals))], None)
 
 
+def _is_searched(sources: Iterable[Source]) -> bool:
+    return any(source.is_searched for source in sources)
+
+
+def _stemmed(fields: Iterable[TermIndex]) -> list[TextIndex]:
+    return [field for field in fields if isinstance(field, TextIndex) and field.is_stemmed]
+
+
 class Vocabulary:
     """The terms of the fields that one clause searches: a TAG field, or some of the TEXT fields."""
 
-    def __init__(self, index: SearchIndex, fields: Sequence[TermIndex], work: WorkBudget) -> None:
-        self._index, self._searched, self._work = index, dict.fromkeys(fields), work
+    def __init__(self, index: SearchIndex, fields: Sequence[TermIndex], work: WorkBudget, whole: Statistics) -> None:
+        self._index, self._searched, self._work, self._whole = index, dict.fromkeys(fields), work, whole
         self._is_text = all(isinstance(field, TextIndex) for field in fields)
         self._fields: Sequence[TermIndex] = index.texts if self._is_text and fields else fields
-        self.stemmed = [field for field in fields if isinstance(field, TextIndex) and field.is_stemmed]
+        self.stemmed = _stemmed(fields)
 
     def word(self, word: bytes, *, if_stemmed: bool = False) -> Term:
         """Return the term for exactly ``word``. With ``if_stemmed``, it matches only in fields that are stemmed."""
         self._work.spend(len(self._fields))
         searched = self.stemmed if if_stemmed else self._searched
-        return [Source(field, word, field.frequency, field in searched) for field in self._fields if field.count(word)]
+        sources = [
+            Source(field, word, field.frequency, field in searched) for field in self._fields if field.count(word)
+        ]
+        return Term(b"%d" % if_stemmed + word, sources)
 
     def forms(self, stem: bytes) -> Term:
         """Return the term for the words that have ``stem`` and differ from it."""
@@ -77,7 +100,7 @@ class Vocabulary:
                 sources += [
                     Source(field, word, field.stem_frequency, field in self._searched, only_in) for word in words
                 ]
-        return sources
+        return Term(b"+" + stem, sources)
 
     def synonyms(self, word: bytes) -> list[Term]:
         """Return a term for each synonym group of ``word``."""
@@ -86,7 +109,7 @@ class Vocabulary:
         for group in synonyms.get(word, ()):
             self._work.spend(sum(map(len, synonyms.values())) // _TERMS_PER_STEP)
             members = sorted([member for member, groups in synonyms.items() if group in groups])
-            terms.append([source for member in members for source in self.word(member)])
+            terms.append(Term(b"~" + group, [source for member in members for source in self.word(member)]))
         return terms
 
     def matching(self, pattern: Pattern) -> list[Term]:
@@ -155,10 +178,12 @@ class Vocabulary:
         """Return the selected terms with a prefix. As in Redis, each stem is also a term, with a + before it."""
         words: set[bytes] = set()
         stems: set[bytes] = set()
-        for field in self._searched:
+        # Another shard may have a term in a searched field, and then its other occurrences count too.
+        fields = self._searched if self._whole.known is None else self._fields
+        for field in fields:
             terms = [*islice(field.terms_with_prefix(prefix), SEARCH_QUERY.units)] if prefix else field.terms
             words.update(self._scan(terms, select))
-        for text in () if prefix else self.stemmed:
+        for text in () if prefix else _stemmed(fields):
             for language in text.stems.values():
                 if language.forms:
                     stems.update(self._scan([b"+" + stem for stem in language.forms], select))
@@ -168,12 +193,62 @@ class Vocabulary:
         self._work.spend(1 + len(terms) // _TERMS_PER_STEP)
         return select(terms)
 
-    def read(self, terms: Sequence[Term], within: Numbers | None) -> Node:
-        """Return the candidates that have one of the terms. As in Redis, only a document's first term is scored."""
+    def exists(self, term: Term) -> bool:
+        """Return whether any shard has a term."""
+        return bool(term or (self._whole.known is not None and self._whole.counts(self._subject(term.name))))
+
+    def _subject(self, pattern: object) -> object:
+        return [field.field.name for field in self._searched], pattern
+
+    def read(self, terms: Sequence[Term], within: Numbers | None, pattern: object = None) -> Node:
+        """Return the candidates that have one of the terms, which are those of ``pattern`` or else a single one. As in
+        Redis, only a document's first term is scored.
+        """
+        whole = self._whole
+        if whole.known is None:
+            return self._read(terms, within)
+        subject = self._subject(pattern or terms[0].name)
+        if whole.is_counting:
+            self._count(subject, [*filter(None, terms)])
+            return Node(Kind.TERM, nothing())
+        counts, searched = whole.counts(subject), whole.counts(("searched", subject))
+        terms = [term for term in terms if term and (term.name in searched or _is_searched(term))]
+        node = self._read(terms, within)
+        if whole.matched_anywhere([within is None or len(within) > 0])[0]:  # or else a node has no sources
+            node.sources = [source for term in terms for source in term]
+        node.size = sum([counts.get(name, 0) for name in searched])
+        if node.statistics is not None:
+            own = node.statistics.counts
+            own[:] = [counts.get(term.name) or count for term, count in zip(terms, own, strict=True)]
+        return node
+
+    def _count(self, subject: object, terms: Sequence[Term]) -> None:
+        if not (sources := [source for term in terms for source in term]):
+            return
+        self._work.spend(_SOURCE_STEPS * len(sources))
+        counts = self._combined(terms, sources)[1].counts
+        self._whole.report(subject, {term.name: count for term, count in zip(terms, counts, strict=True)})
+        searched = [term.name for term in terms if _is_searched(term)]
+        self._whole.report(("searched", subject), dict.fromkeys(searched, 1))
+        for field, word, *_ in sources if self._index.schema.format == 1 else ():
+            self._whole.total((field.field.name, word), field.count(word))
+
+    def _read(self, terms: Sequence[Term], within: Numbers | None) -> Node:
         sources = [source for term in terms for source in term]
         self._work.spend(1 + _SOURCE_STEPS * len(sources))
-        if not any(source.is_searched for source in sources) or (within is not None and not len(within)):
+        if not _is_searched(sources) or (within is not None and not len(within)):
             return Node(Kind.TERM, nothing())
+        numbers, statistics = self._combined(terms, sources)
+        if within is not None:
+            at, (frequencies, counts, choices) = locate(numbers, within, self._work), statistics
+            numbers = numbers.take(at)
+            statistics = TermStatistics(frequencies.take(at), counts, None if choices is None else choices.take(at))
+        kept(statistics.frequencies, self._work)
+        return Node(
+            Kind.TERM, kept(numbers, self._work), sources=sources, statistics=statistics, size=sum(statistics.counts)
+        )
+
+    def _combined(self, terms: Sequence[Term], sources: Sequence[Source]) -> tuple[Numbers, TermStatistics]:
         sizes = [source.field.count(source.word) for source in sources]
         charge(self._work, sum(sizes))
         is_single = len(sources) == 1 and sources[0].language < 0
@@ -183,19 +258,10 @@ class Vocabulary:
             )
         numbers, frequencies = postings.read([source.field.postings[source.word] for source in sources])
         if is_single:
-            statistics = TermStatistics(frequencies * sources[0].weight, sizes, None)
-        elif len(terms) == 1 and self._index.languages is None and len(numbers) * _DENSE > numbers.max():
-            numbers, statistics = _tallied(sources, sizes, numbers, frequencies)
-        else:
-            numbers, statistics = self._merged(terms, sizes, numbers, frequencies)
-        if within is not None:
-            at, (frequencies, counts, choices) = locate(numbers, within, self._work), statistics
-            numbers = numbers.take(at)
-            statistics = TermStatistics(frequencies.take(at), counts, None if choices is None else choices.take(at))
-        kept(statistics.frequencies, self._work)
-        return Node(
-            Kind.TERM, kept(numbers, self._work), sources=sources, statistics=statistics, size=sum(statistics.counts)
-        )
+            return numbers, TermStatistics(frequencies * sources[0].weight, sizes, None)
+        if len(terms) == 1 and self._index.languages is None and len(numbers) * _DENSE > numbers.max():
+            return _tallied(sources, sizes, numbers, frequencies)
+        return self._merged(terms, sizes, numbers, frequencies)
 
     def _merged(
         self, terms: Sequence[Term], sizes: list[int], numbers: Numbers, frequencies: Numbers

@@ -1,12 +1,20 @@
-"""A group without numbers was reduced to 0, and some repeated options of queries were read unlike in Redis."""
+"""A group without numbers was reduced to 0, and some repeated options of queries were read unlike in Redis. Each shard
+scored by its own statistics.
+"""
 
+from raftkv.commands.registry import Argv, Context
 from raftkv.commands.search import hybrid, request
-from raftkv.commands.search.pipeline import plan, reducers
+from raftkv.commands.search.pipeline import execution, plan, reducers
 from raftkv.commands.search.pipeline.steps import Page
 from raftkv.commands.search.request import Arguments, Options, QueryOptions
 from raftkv.errors import module_error
 from raftkv.legacy import amends, replaces
 from raftkv.rules import Rule
+
+
+@replaces(execution._take_tally)
+def _no_tally(_ctx: Context, argv: Argv) -> tuple[Argv, None]:
+    return argv, None
 
 
 @replaces(reducers._without_numbers)

@@ -16,7 +16,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.commands.routing import BUSY_SHARD, Merge, Route, Routing
-from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
+from raftkv.commands.search.pipeline.execution import SHARD_ROWS, STATISTICS, Run, add_tallies, for_shards, merge
+from raftkv.commands.search.statistics import Tally
 from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw, Reply
@@ -186,7 +187,17 @@ async def _query(routing: Routing, router: Router, sender: Sender, argv: Argv) -
     assert routing.parse is not None
     run = Run(router.node.cursors, sender.user)
     request = routing.parse(argv, run.work)
-    return merge(request, [*(await _read_all_slots(router, sender, [*argv, SHARD_ROWS])).values()], run)
+    known = Tally() if request.needs_statistics else None
+    while True:
+        try:
+            replies = [*(await _read_all_slots(router, sender, for_shards(argv, known))).values()]
+        except RaftKVError as error:
+            if known is None or STATISTICS.decode() not in error.message:
+                raise
+            known = None  # a shard below cluster version 11 scores by its own documents, so all must
+        else:
+            if not add_tallies(known, replies):
+                return merge(request, replies, run)
 
 
 @versioned

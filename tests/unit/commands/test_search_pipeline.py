@@ -11,14 +11,15 @@ import pytest
 
 from raftkv.commands.search.aggregate import Aggregation
 from raftkv.commands.search.hybrid import Hybrid
-from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
+from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, add_tallies, for_shards, merge
 from raftkv.commands.search.query import Search
+from raftkv.commands.search.statistics import Tally
 from raftkv.errors import CommandError
 from raftkv.legacy.version9.search import request as version9_request
 from raftkv.legacy.version9.search import results as version9_results
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode
-from raftkv.versions import V9, V10
+from raftkv.versions import LATEST, V9, V10
 from tests.repetition import soak_after
 from tests.unit.commands.aggregation_cases import AGGREGATIONS, DOCUMENT, ERRORS, SEARCHES, SETUP, written
 from tests.unit.commands.json_nodes import Node, to_argv
@@ -41,7 +42,9 @@ def across(shards, command):
     argv, run = to_argv(command), Run(None, "")
     try:
         request = PARSERS[argv[0]](argv, run.work)
-        parts = [shard(*argv, SHARD_ROWS) for shard in shards]
+        known, parts = Tally() if request.needs_statistics else None, None
+        while parts is None or add_tallies(known, parts):
+            parts = [shard(*for_shards(argv, known)) for shard in shards]
         return next((part for part in parts if isinstance(part, CommandError)), None) or merge(request, parts, run)
     except CommandError as error:
         return error
@@ -281,15 +284,14 @@ QUERIES = ["*", "red", "'@n:[0 5]'", "'red=>[KNN 9 @v $v AS d]'", "'@v:[VECTOR_R
 
 def random_command(rng):
     steps = " ".join(rng.choices(STEPS, k=rng.randint(0, 4)))
-    # Scores that depend on the frequency of words differ between shards.
     search = rng.choice(["", "SORTBY n DESC WITHSORTKEYS", "SORTBY t RETURN 1 c", "WITHSCORES LIMIT 3 20"])
     method = rng.choice(["", "KNN 2 K 5 YIELD_SCORE_AS w", "RANGE 2 RADIUS 4 FILTER @n>0"])
     fusion = rng.choice(["RRF 2 WINDOW 8", "LINEAR 4 ALPHA 0.5 BETA 1"])
     line = rng.choice(
         [
             *[f"FT.AGGREGATE idx {rng.choice(QUERIES)} {steps} DIALECT 2"] * 3,
-            f"FT.SEARCH idx {rng.choice(QUERIES)} {search} SCORER DISMAX DIALECT 2",
-            f"FT.HYBRID idx SEARCH red SCORER DISMAX VSIM @v $v {method} COMBINE {fusion} {steps}",
+            f"FT.SEARCH idx {rng.choice(QUERIES)} {search} DIALECT 2",
+            f"FT.HYBRID idx SEARCH red VSIM @v $v {method} COMBINE {fusion} {steps}",
         ]
     )
     return [*to_argv(line), b"PARAMS", b"2", b"v", bytes(4)]
@@ -317,6 +319,79 @@ def test_shards_agree_with_one_node(seed):
         assert encode(across(shards, argv), 3) == encode(expected, 3), argv
         answered += not isinstance(expected, CommandError)
     assert answered > 130
+
+
+WORDS = [
+    "run",
+    "runs",
+    "running",
+    "red",
+    "redo",
+    "read",
+    "blue",
+    "blues",
+    "cat",
+    "cats",
+    "dog",
+    "hound",
+    "rare",
+    "zebra",
+]
+SCORERS = ["BM25STD", "BM25STD", "BM25STD.NORM", "BM25STD.TANH", "BM25", "TFIDF", "TFIDF.DOCNORM", "DISMAX", "DOCSCORE"]
+
+
+def random_clause(rng, depth):
+    word, scope = rng.choice([*WORDS, "absent"]), rng.choice(["", "", "@t:", "@u:"])
+    if not depth or rng.random() < 0.25:
+        texts = [word, word, word, f"{word[:2]}*", f"*{word[-2:]}", f"%{word}%", f'"{word} {rng.choice(WORDS)}"']
+        return rng.choice([*(scope + text for text in texts), f"@c:{{{word}|re*}}", f"@n:[{rng.randint(0, 20)} 20]"])
+    one, two, three = (f"({random_clause(rng, depth - 1)})" for _ in range(3))
+    joined = [f"{one} {two} {three}", f"{one} {two}", f"{one}|{two}", f"{one}|{two}|{three}", f"{one} ~{two}"]
+    return rng.choice([*joined, f"{one} -{two}", f"{one}=>{{$weight:0.3}}"])
+
+
+@pytest.mark.parametrize("version", [V9, LATEST])
+@pytest.mark.parametrize("seed", soak_after(1, range(30)))
+def test_shards_score_as_one_node(seed, version):
+    rng, (whole, *shards) = Random(seed), [Node() for _ in range(4)]
+    for node in (whole, *shards):
+        node.apply(f"FT.CREATE idx SCHEMA t TEXT WEIGHT 2 u TEXT c TAG n NUMERIC {VECTOR}", version=version)
+        node("FT.SYNUPDATE idx pets dog hound")
+    for number in range(20):
+        t, u, c = (" ".join(rng.choices(WORDS, range(len(WORDS), 0, -1), k=rng.randint(1, k))) for k in (3, 12, 1))
+        for node in (whole, rng.choices(shards, [6, 3, 1])[0]):
+            node("HSET", f"k{number}", "t", t, "u", u, "c", c, "n", number, "v", struct.pack("<f", number % 7))
+    found = 0
+    for _ in range(60):
+        query = random_clause(rng, 2) if rng.random() < 0.95 else "*"
+        query = f"({query})=>[KNN 3 @v $v]" if rng.random() < 0.15 else query
+        options = f"{rng.choice(['', 'SLOP 3', 'SUMMARIZE FRAGS 1 LEN 2 HIGHLIGHT'])} SCORER {rng.choice(SCORERS)}"
+        argv = ["FT.SEARCH", "idx", query, *f"WITHSCORES {options} DIALECT 2 PARAMS 2 v".split(), bytes(4)]
+        expected = decoded(whole(*argv), 3)
+        assert decoded(across(shards, argv), 3) == expected, argv
+        found += bool(expected[b"results"])
+    assert found > 20
+
+
+@pytest.mark.parametrize(
+    ("line", "rounds"),
+    [
+        ("FT.SEARCH idx red", 2),
+        ("FT.SEARCH idx red SCORER TFIDF", 3),
+        ("FT.SEARCH idx red SCORER DOCSCORE", 1),
+        ("FT.SEARCH idx red SORTBY n", 1),
+        ("FT.SEARCH idx red LIMIT 0 0", 1),
+        ("FT.SEARCH idx '@n:[0 5] -blue' WITHSCORES", 1),
+        ("FT.SEARCH idx 'red=>[KNN 1 @v $v]' PARAMS 2 v 0000 DIALECT 2", 1),
+        ("FT.AGGREGATE idx red", 1),
+        ("FT.AGGREGATE idx red ADDSCORES", 2),
+    ],
+)
+def test_only_scores_cost_another_round(line, rounds):
+    node, replies = Node(), []
+    node.apply(f"FT.CREATE idx SCHEMA t TEXT n NUMERIC {VECTOR}", "HSET a t red n 1 v 0000")
+    assert decoded(across([lambda *argv: replies.append(node(*argv)) or replies[-1]], line))[0] == 1
+    assert len(replies) == rounds
 
 
 def test_a_shard_sends_only_summaries_and_leading_rows(node):

@@ -1,7 +1,8 @@
 """Runs a query command: whole on one node, or in two parts across shards.
 
 A shard runs the steps up to the first SORTBY, LIMIT or GROUPBY. It sends the proxy its rows up to the end of the page,
-or a summary of each group. The proxy merges those and runs the other steps.
+or a summary of each group. The proxy merges those and runs the other steps. If scores matter, earlier rounds find
+the statistics of the whole index (:mod:`raftkv.commands.search.statistics`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from msgspec import Struct, msgpack
+from msgspec import DecodeError, Struct, msgpack
 
 from raftkv.commands.registry import Argv, Context, ReadingNode
 from raftkv.commands.search.content import Documents
@@ -24,16 +25,21 @@ from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, St
 from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Query
 from raftkv.commands.search.request import ARGUMENTS_MAX, QueryOptions
+from raftkv.commands.search.statistics import UNWEIGHTED_SCORERS, Statistics, Tally, rounds_needed
 from raftkv.commands.slots import check_sees_all_documents
+from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.work import SEARCH_QUERY, WorkBudget
 
 SHARD_ROWS: Final = b"_SHARD_ROWS"
 """The last argument of a command with which the proxy asks a shard for its part."""
+STATISTICS: Final = b"_STATISTICS"
+"""It may precede that, with the :class:`Tally` so far. A shard that needs more replies with an array of its own."""
 PARTIAL: Final = b"_PARTIAL"
-"""The same for a proxy of cluster version 9 (:mod:`raftkv.legacy.version9.search.results`)."""
+"""The last argument from a proxy of cluster version 9 (:mod:`raftkv.legacy.version9.search.results`)."""
 _PARAMETER_BYTES_PER_STEP: Final = 4
 SHARD_ROWS_MAX: Final = 10_000
 """The most ranked documents that the proxy asks of each shard."""
@@ -117,10 +123,18 @@ class Request(ABC):
     """Set by :meth:`find` for a KNN query. The proxy learns it from the shards, because parsing needs the index."""
     wrap: Callable[[Reply, Run], Reply] | None = None
     """Adds to the reply."""
+    known: Tally | None = None
+    """What the proxy has sent."""
 
     def __init__(self, argv: Argv, work: WorkBudget) -> None:
         work.spend(min(len(argv), ARGUMENTS_MAX))  # the parser, even if it fails
         self.index_name, self._work = argv[1], work
+        self.statistics = Statistics()
+
+    @property
+    def needs_statistics(self) -> bool:
+        """Whether the reply may depend on the statistics of the index."""
+        return self.options.selection.scorer not in UNWEIGHTED_SCORERS
 
     @property
     def is_ranked(self) -> bool:
@@ -152,6 +166,14 @@ class Request(ABC):
         self._work.spend(query.parameter_bytes // _PARAMETER_BYTES_PER_STEP)
         return query
 
+    def _matches(self, ctx: Context, index: SearchIndex, query: Query, *, scores_tags: bool = True) -> Matches:
+        """Evaluate the query whose matches are scored."""
+        selection = self.options.selection
+        rounds = self.known is not None and self.needs_statistics and rounds_needed(index, query.clause, selection)
+        if rounds:
+            self.statistics = Statistics(self.known, rounds)
+        return Matches(ctx, index, query, selection, self._work, self.statistics, scores_tags=scores_tags)
+
     def _nearest_rows(self, matches: Matches, alias: bytes, count: int) -> list[Row]:
         """Return the ``count`` matches with the lowest distance named ``alias``."""
         nearest = matches.sorted_by(alias, count, descending=False)
@@ -178,6 +200,7 @@ class _Part(Struct, array_like=True):
 
 
 _PART_DECODER: Final = msgpack.Decoder(_Part)
+_TALLY_DECODER: Final = msgpack.Decoder(Tally)
 
 
 def _split(request: Request) -> tuple[list[Step], Step | None, list[Step]]:
@@ -189,16 +212,28 @@ def _split(request: Request) -> tuple[list[Step], Step | None, list[Step]]:
     return steps[:at], steps[at] if steps[at:] else None, steps[at + 1 :]
 
 
+@versioned
+def _take_tally(_ctx: Context, argv: Argv) -> tuple[Argv, Tally | None]:
+    try:
+        return (argv[:-2], _TALLY_DECODER.decode(argv[-1])) if argv[3:][-2:-1] == [STATISTICS] else (argv, None)
+    except (DecodeError, UnicodeDecodeError):
+        raise CommandError("the statistics of this query cannot be read") from None
+
+
 def execute(ctx: Context, argv: Argv, parse: Parser) -> Reply:
     """Run a query command, or a shard's part of it. Raises CommandError."""
     is_shard = len(argv) > 3 and argv[-1] == SHARD_ROWS
     run = Run(None if ctx.in_script else ctx.node, ctx.user, ctx)
-    request = parse(argv[:-1] if is_shard else argv, run.work)
+    words, known = _take_tally(ctx, argv[:-1]) if is_shard else (argv, None)
+    request = parse(words, run.work)
+    request.known = known
     if not is_shard:
         check_sees_all_documents(ctx.keyspace, argv[0])
     plan, run.timeout_ms = request.plan, request.options.timeout_ms
     with open_index(ctx, request.index_name) as index:
         batch, distances, decorate = request.find(ctx, index, is_shard=is_shard)
+        if request.statistics.own is not None:
+            return [encode_msgpack(request.statistics.own)]
         steps, shared, _ = _split(request) if is_shard else (plan.steps, None, None)
         run.record("Index", len(batch.rows))
         documents = Documents(ctx.db, index, distances, request.options.dialect, run.node)
@@ -223,6 +258,19 @@ def execute(ctx: Context, argv: Argv, parse: Parser) -> Reply:
     reply = request.answer(batch, run)
     ctx.opened_cursors += tuple(run.cursors)
     return reply
+
+
+def for_shards(argv: Argv, known: Tally | None) -> Argv:
+    """Return the form of a command that the shards run."""
+    return [*argv, SHARD_ROWS] if known is None else [*argv, STATISTICS, encode_msgpack(known), SHARD_ROWS]
+
+
+def add_tallies(known: Tally | None, replies: Sequence[Any]) -> bool:
+    """Add the shards' replies to ``known`` if they are tallies, and return whether another round must follow."""
+    tallies = [_TALLY_DECODER.decode(reply[0]) for reply in replies if isinstance(reply, list)]
+    if known is not None:
+        known.add_round(tallies)
+    return bool(tallies)
 
 
 def merge(request: Request, replies: Sequence[bytes], run: Run) -> Reply:
