@@ -10,6 +10,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
+from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import data_command, slot_keys, slots_of, writes_all_shards, writes_prefix
 from raftkv.errors import CommandError
@@ -64,7 +65,9 @@ def claim_of(
     slots = {*map(slot_of, names)}
     for argv in map(unwrap_script, commands):
         command = data_command(argv, version)
-        if command is not None and (writes_all_shards(command) or writes_prefix(command, argv)):
+        if command is not None and (
+            writes_all_shards(command) or writes_prefix(command, argv) or deletes_documents(command, argv)
+        ):
             return EVERYTHING
         try:
             names.update(own := slot_keys(command, argv))

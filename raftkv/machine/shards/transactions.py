@@ -155,6 +155,8 @@ class TransactionState:
         """Like :attr:`Outcomes.large`. A decision shares its replies with an outcome, but may outlive it."""
         self.listeners: list[Callable[[], None]] = []
         """Called after locks were released or decisions confirmed. They must not change replicated state."""
+        self.around_order: Callable[[Context], AbstractContextManager[object]] = nullcontext
+        """Set by the catalog, whose indexes a part may change."""
 
     def uses(self, slots: range) -> bool:
         """Return whether a lock or an unconfirmed decision keeps any of ``slots`` from moving."""
@@ -202,7 +204,8 @@ class TransactionState:
         if not self._can_take_part(context):
             raise CommandError("a transaction across slots needs a shard of cluster version 10; upgrade this shard")
         try:
-            with _memory_not_full(context, self._host.runner) if despite_oom else nullcontext():
+            memory = _memory_not_full(context, self._host.runner) if despite_oom else nullcontext()
+            with memory, self.around_order(context):
                 return encode_msgpack(self._apply(context, order, parse_int(args[1], low=1) if args[1:] else 0))
         except NoRoomError as error:
             return encode_msgpack(error.outcome)

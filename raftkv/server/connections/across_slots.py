@@ -10,6 +10,7 @@ from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import mark_proxied
+from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import READS_ALL_KEYS, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import reads_other_slots
@@ -84,6 +85,18 @@ def transact(
             has_left_slots,
         )
     )
+
+
+async def run_cluster_wide(
+    connection: Connection, resolved: ResolvedCommand, session: SessionRequest | None = None
+) -> Reply:
+    """Run a command that changes every shard: on shard 0 (:mod:`raftkv.server.catalog`), unless it deletes keys too."""
+    node, client = connection.node, connection.client
+    if deletes_documents(resolved.command, resolved.argv):
+        return Raw(await transact(node, client.user, client.db, client.proto, [resolved.argv], session=session))
+    request = b"" if session is None else encode_msgpack((node.shards.number, session.session, session.sequence))
+    is_strict = not connection.redirects or client.whole_keyspace or session is not None  # so it is no cluster client
+    return await node.catalog.run(client.db, resolved.authorized, is_strict=is_strict, request=request)
 
 
 async def watch_across_slots(connection: Connection, resolved: ResolvedCommand) -> Reply:

@@ -42,6 +42,7 @@ from raftkv.server.client_state import (
     slot_of_result,
 )
 from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.across_slots import run_cluster_wide
 from raftkv.server.connections.admission import (
     KILLS,
     ONCE,
@@ -293,7 +294,7 @@ class Dispatcher:
         if command.full_name in KILLS and not self.replies:
             return self._execute(resolved, lambda *_: kill_script(self.node))
         if is_cluster_wide(self.node, self.client, command):
-            return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, _run_cluster_wide)
+            return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, run_cluster_wide)
         kind = WRITE if command.write else READ
         timeout_ms = blocking_timeout_ms(self.client, resolved)
         if self._is_paused(resolved):
@@ -531,8 +532,3 @@ class Dispatcher:
         self.connection.refresh_dispatch()
         if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
             self.connection.close()
-
-
-def _run_cluster_wide(connection: Connection, resolved: ResolvedCommand) -> Reply:
-    """Send a command that changes every shard to shard 0 (:mod:`raftkv.server.catalog`), instead of this shard's log."""
-    return connection.node.catalog.run(connection.client.db, resolved.authorized)

@@ -13,6 +13,7 @@ from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
+from raftkv.server.connections.across_slots import run_cluster_wide
 from raftkv.server.connections.admission import is_cluster_wide
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.connection import PENDING, Connection
@@ -53,8 +54,8 @@ def session_run(connection: Connection, resolved: ResolvedCommand) -> Reply:
         raise refusal
     if inner.command.takes_session:
         return ServerContext(node, client, session=run).run(inner.command, inner.argv)
-    if is_cluster_wide(node, client, inner.command):  # the session is in another log, but repeating these is harmless
-        return node.catalog.run(client.db, inner.authorized)
+    if is_cluster_wide(node, client, inner.command):
+        return run_cluster_wide(connection, inner, run)
     timeout_ms = blocking_timeout_ms(client, inner)
     if timeout_ms is not None:
         run_blocking(connection, inner, timeout_ms, run)

@@ -8,7 +8,7 @@ logged. If its answer is lost, ``Resolve`` gives the outcome. An attempt that ha
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -48,7 +48,7 @@ from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import DESCRIBE
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
-from raftkv.server.shards.tasks import Operation, Task, gather
+from raftkv.server.shards.tasks import Operation, Steps, Task, gather
 from raftkv.server.shards.transactions.allowances import Allowance, Allowances
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
@@ -90,6 +90,7 @@ VALUE_SHARE: Final = 4
 """A value that is carried separately counts this fraction of its size, for storing it or computing with it."""
 _NO_LAYOUT: Final = constant_layout(b"")
 """Is logged if no retry can ask for the reply."""
+_REDEFINING: Final = frozenset(b"FLUSHALL FLUSHDB CLEAR SWAPDB FT.DROP FT.DROPINDEX".split())
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
 _BUSY: Final = (
     "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
@@ -236,6 +237,8 @@ class TransactionCoordinator:
         """The latest time of any shard, minus this node's monotonic time. Its own wall clock may be wrong."""
         self.counters = TransactionCounters()
         self.allowances = Allowances(replica)
+        self.publish_catalog: Callable[[], Steps[None]] | None = None
+        """Waits until all shards have the indexes that a transaction has left on shard 0."""
 
     async def run(self, transaction: Transaction) -> bytes:
         """Return the encoded reply. Raises RaftKVError, which is definite unless the transaction may have committed."""
@@ -406,6 +409,8 @@ class TransactionCoordinator:
         for shard in sorted(parts):
             if prepares_all or shard != decider or shard != max(parts):
                 answers[shard] = await self._prepare(attempt, plan, shard, parts[shard], is_open=plan.is_open)
+        if plan.locks_everything and plan.needs_same_catalog and len({item.revision for item in answers.values()}) > 1:
+            raise _RetryError("a change of the indexes has not reached every shard; nothing was done, try again")
         if not plan.is_final:
             if plan.may_miss_code(max(answer.revision for answer in answers.values())):
                 await self._replica.barrier()
@@ -416,7 +421,11 @@ class TransactionCoordinator:
             raise _LargeError("")
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
-        return await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
+        reply = await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
+        if others and self.publish_catalog and any(argv[0].upper() in _REDEFINING for argv in own.commands):
+            with suppress(RaftKVError):  # it has committed, and a shard that has failed since catches up later
+                await self.publish_catalog()
+        return reply
 
     async def _lock_for_pop(self, attempt: _Attempt, plan: TransactionPlan, pop: Pop) -> bytes:
         slot_of = self._replica.machine.keyspace.placement[attempt.transaction.database]

@@ -47,7 +47,7 @@ class Answer(Struct, frozen=True, array_like=True):
     replies: list[bytes] | None = None
     """Those of a part that was read outside the log. A ``Decide`` with them was not logged, and never will be."""
     revision: Natural = 0
-    """That of the shard's functions and scripts when it read the values."""
+    """That of the shard's catalog while it had the locks."""
     reply_bytes: Natural = 0
     """The size of the replies that ``Commit`` will give, if the part was tried."""
 

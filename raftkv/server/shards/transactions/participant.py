@@ -137,7 +137,7 @@ class Participant:
             check_size(len(answer.values) + sum(map(len, outcome.replies or ())))
             return answer
         trial = machine.transactions.trials.get(transaction)
-        return Answer(outcome, reply_bytes=0 if trial is None else trial.reply_bytes)
+        return Answer(outcome, revision=machine.catalog.revision, reply_bytes=0 if trial is None else trial.reply_bytes)
 
     @versioned
     async def _check_version(self, _version: int) -> None:

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raftkv.commands.blocking import PUT_BACK
+from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
 from raftkv.hooks.table import HookTable, hooks_checksum
 from raftkv.machine.shards.transaction_orders import HOOKS_RAN, LOCK_ALL, Part
-from raftkv.server.shards.transactions.calls import Call, Resolver
+from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
 from raftkv.server.shards.transactions.evaluation import Evaluation, Inputs
 from raftkv.server.shards.transactions.exploration import Exploration, Findings, Run, Tried
 from raftkv.server.shards.transactions.gathering import Gathering, check_may_precede, used_keys
@@ -76,6 +77,12 @@ class TransactionPlan:
         """The sizes of the effects and replies that :meth:`complete` has computed, and of the values that it keeps."""
         self.only_reads = all(call.command is not None and "readonly" in call.command.flags for call in calls)
         self.locks_everything = any(call.command and call.shards and not call.keys for call in calls)
+        self.needs_same_catalog = any(call.command and deletes_documents(call.command, call.argv) for call in calls)
+        if self.needs_same_catalog and findings is None:
+            raise UnsupportedError(
+                "an index can be dropped with its keys only when every shard has cluster version 11; nothing was done. "
+                "Delete the keys, then use FT.DROPINDEX without DD"
+            )
         self._seed, self._time_us = seed, 0
         self._exploration: Exploration | None = None
         self._computed: set[int] = set()
@@ -140,6 +147,12 @@ class TransactionPlan:
     def _explore(self, findings: Findings) -> None:
         """Plan to run the scripts here, except those that follow all commands that must. With hooks, all writes must."""
         calls = {at: call for at, call in enumerate(self._calls) if isinstance(call, Call)}
+        for call in calls.values():
+            if call.command is not None and call.command.checks_writes and call.shards and not call.keys:
+                raise UnsupportedError(  # only the shards know its keys, and they would skip the hooks
+                    f"a hook of this {call.command.name} uses keys outside the slot of its own; nothing was done. "
+                    "Change the keys by name instead"
+                )
         must = {
             at
             for at, call in calls.items()
