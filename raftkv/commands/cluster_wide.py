@@ -1,7 +1,8 @@
 """Guards the commands that change scripts, functions, index definitions or rules, which all shards of a cluster share.
 
 In a sharded cluster, such a command runs only as an order of shard 0 (:mod:`raftkv.machine.catalog`). Anywhere else in a
-log, it would change one shard alone, so it is refused.
+log, it would change one shard alone, so it is refused. Commands that change both keys and indexes are the exception: they
+run on all shards as one transaction.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from raftkv.rules import versioned
 
 Handler: TypeAlias = Callable[[Any, list[bytes]], Reply]
 _UNGUARDED: Final[dict[Handler, Handler]] = {}
+_DROPS: Final = frozenset({"FT.DROP", "FT.DROPINDEX"})
 
 
 class _Declared(Protocol):
@@ -27,6 +29,9 @@ class _Declared(Protocol):
     @property
     def function(self) -> Handler: ...
 
+    @property
+    def key_prefixes(self) -> Callable[[list[bytes]], Any] | None: ...
+
 
 def guarded_handler(command: _Declared) -> Handler:
     """Return the handler of a command routed to the catalog, which a shard refuses."""
@@ -34,7 +39,9 @@ def guarded_handler(command: _Declared) -> Handler:
 
     @wraps(handler)
     def guarded(ctx: Any, argv: list[bytes]) -> Reply:
-        if ctx.keyspace.slot_states is not None:
+        if ctx.keyspace.slot_states is not None and not (
+            deletes_documents(command, argv) and not ctx.in_script and may_redefine_indexes(ctx)
+        ):
             _refuse_on_shard(ctx, command)
         ctx.keyspace.save_catalog(ctx.db_index)
         return handler(ctx, argv)
@@ -51,6 +58,21 @@ def _refuse_on_shard(_ctx: Any, command: _Declared) -> None:
 def cluster_wide_handler(command: _Declared) -> Handler | None:
     """Return the handler with which shard 0 runs ``command``, or None if the command is not cluster-wide."""
     return _UNGUARDED.get(command.function)
+
+
+def deletes_documents(command: _Declared, argv: list[bytes]) -> bool:
+    """Return whether a call of a cluster-wide command also deletes keys, which may be on any shard."""
+    return command.full_name in _DROPS and command.key_prefixes is not None and bool(command.key_prefixes(argv))
+
+
+@versioned
+def may_redefine_indexes(ctx: Any) -> bool:
+    """Return whether a command may drop or move indexes along with their keys. One shard alone must not."""
+    if ctx.keyspace.slot_states is None:
+        return True
+    if ctx.before_redefining is not None:
+        ctx.before_redefining()
+    return ctx.before_redefining is not None
 
 
 def not_alone_error(command: _Declared) -> LimitError:

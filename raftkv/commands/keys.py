@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.cluster_wide import may_redefine_indexes
 from raftkv.commands.events import GENERIC, emits, no_events
 from raftkv.commands.held_values import charge_move
 from raftkv.commands.registry import Argv, Context, command
@@ -345,7 +346,7 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
 @versioned
 def check_swap(ctx: Context, first: int, second: int) -> None:
     """Raise CommandError if indexes or extensions keep two databases from being swapped."""
-    if ctx.keyspace.slot_states is not None:
+    if not may_redefine_indexes(ctx):
         one, other = (set(definitions_of(ctx.keyspace[number].collections)) for number in (first, second))
         if one != other:  # they would swap with the keys, on this shard alone
             raise LimitError(
@@ -372,10 +373,10 @@ def dbsize(ctx: Context, _argv: Argv) -> Reply:
 
 
 def _flush(ctx: Context, database: Database) -> None:
-    # As in Redis, search indexes go with the keys. A shard keeps them, because all shards share the definitions.
+    # As in Redis, search indexes go with the keys.
     database.save_indexes()
     database.clear()
-    if ctx.keyspace.slot_states is None and not database.eventual:
+    if not database.eventual and may_redefine_indexes(ctx):
         drop_search_indexes(database)
 
 

@@ -245,6 +245,8 @@ class Context(msgspec.Struct, eq=False):
     """Replaces the log index as the seed of :attr:`rng`."""
     unlocked_reads: UnlockedReads | None = None
     """Set while a part of a transaction across shards is tried, and while it commits."""
+    before_redefining: Callable[[], None] | None = None
+    """Set in a transaction across shards, which must call it before it changes the definitions of indexes."""
     watchdog: Watchdog | None = None
     """Times scripts. Without one, only their steps limit them."""
     has_run_lua: bool = False

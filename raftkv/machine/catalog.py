@@ -11,12 +11,13 @@ Scripts can be numerous, so they are copied apart from the rest, in pieces. Betw
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, astuple
 from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import RestrictedCaller, unwrap_script
@@ -38,7 +39,8 @@ from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transactions import TransactionState
 from raftkv.machine.users import Users
-from raftkv.protocol.replies import OK, Reply
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.rules import versioned
 from raftkv.schemas.commands import has_version_10_schema
 from raftkv.serialization import encode_msgpack
@@ -55,6 +57,8 @@ SCRIPT_BYTES: Final = 1 << 20
 """The size at which a piece of scripts ends."""
 DELETED_MAX: Final = 256
 """How many names of deleted libraries are remembered, so that a repeated FUNCTION DELETE succeeds."""
+REPLIES_MAX: Final = 1024
+"""How many replies to session requests are kept for a retry."""
 LOCKS_HELD: Final = (
     "this definition cannot change while a transaction across shards is prepared; nothing was done. "
     "RAFT.SHARDS STATUS lists those in doubt"
@@ -69,6 +73,10 @@ class Run(Struct, frozen=True, tag=True, omit_defaults=True):
     argv: list[bytes]
     as_version_9: bool = False
     """Whether to run it as under cluster version 9, so that a shard of that version can copy the result."""
+    is_strict: bool = False
+    """Whether the client sees one keyspace, and so does not repeat the command on every shard."""
+    request: bytes = b""
+    """Identifies a session request, which is to run only once. Like ``is_strict``, it needs cluster version 11."""
 
 
 class AddScripts(Struct, frozen=True, tag=True):
@@ -210,9 +218,11 @@ def _has_version_10_index(copy: Copy) -> bool:
 
 class _State(Struct, array_like=True):
     changes: Natural = 0
-    """On shard 0, the number of commands that have run. Elsewhere, the revision of the copy."""
+    """On shard 0, the number of changes. Elsewhere, the revision of the copy."""
     generation: Natural = 0
     deleted: list[bytes] = []
+    replies: dict[bytes, bytes] = {}
+    """By request, oldest first. The sessions cannot keep them, because they are in the logs of other shards."""
 
 
 class Host(Protocol):
@@ -233,6 +243,7 @@ class Catalog:
         self._host = host
         self._state = _State()
         host.users.is_copy = lambda: bool(host.shards.number)
+        host.transactions.around_order = self._in_transaction
 
     @property
     def revision(self) -> int:
@@ -257,7 +268,7 @@ class Catalog:
             {name: text for name, text, is_transient in scripts if not is_transient},
             self._host.users.table.users,
             functions,
-            [definitions_of(database.collections) for database in keyspace.databases],
+            _indexes_of(keyspace),
             shared_definitions(keyspace),
             self._host.settings.table,
             has_version_10_schema(keyspace) or History.find(keyspace) is not None,
@@ -288,6 +299,29 @@ class Catalog:
             self._copy(context, order)
         return self.revision
 
+    @contextmanager
+    def _in_transaction(self, context: Context) -> Iterator[None]:
+        """Let a part of a transaction across shards drop or move indexes, as its commands would on a node.
+
+        On shard 0, that makes a new revision. Another shard then returns to the definitions of its own revision until
+        the copy arrives, because a copy may hold only the differences from that.
+        """
+        keyspace, before = context.keyspace, list[list[AnyDefinition]]()
+
+        def remember() -> None:
+            before[:] = before or _indexes_of(keyspace)
+
+        context.before_redefining = remember
+        try:
+            yield
+        finally:
+            context.before_redefining = None
+        if before and self._host.shards.number:
+            for database, wanted in zip(keyspace.databases, before, strict=False):
+                _set_indexes(keyspace, database, wanted)
+        elif before and before != _indexes_of(keyspace):
+            self._state.changes += 1
+
     @versioned
     def _cache_script(self, context: Context, order: CacheScript) -> Reply:
         if (refusal := self._host.runner.refusal) is not None:
@@ -308,7 +342,9 @@ class Catalog:
         version = min(context.version, V9) if order.as_version_9 else context.version
         _check_command(command, context.version, version)
         context.keyspace[order.database]  # raises for an invalid number
-        if (reply := self._reply_to_repetition(command.full_name, argv, library.functions)) is not None:
+        if order.request in state.replies:
+            return Raw(state.replies[order.request])
+        if not order.is_strict and (reply := self._reply_to_repetition(command.full_name, argv, library.functions)):
             return reply
         runner = self._host.runner
         if runner.refusal is not None and takes_space(command):
@@ -324,6 +360,10 @@ class Catalog:
         finally:
             context.caller, context.version = None, entry_version
         state.changes += 1
+        if order.request:
+            state.replies[order.request] = bytes(encode(reply, 2))
+            if len(state.replies) > REPLIES_MAX:
+                del state.replies[next(iter(state.replies))]
         if command.full_name == "SCRIPT FLUSH":
             state.generation += 1
         elif command.full_name == "FUNCTION DELETE":
@@ -380,13 +420,19 @@ class Catalog:
         return xxh3_64_intdigest(packed) if (packed := self.packed()) else 0
 
     def packed(self) -> bytes:
-        return encode_msgpack(self._state) if self._state.changes or self._state.generation else b""
+        state = self._state
+        fields = astuple(state)[: None if state.replies else -1]  # which gives the digests of cluster version 10
+        return encode_msgpack(fields) if state.changes or state.generation else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         try:
             self._state = msgspec.msgpack.decode(packed, type=_State) if packed else _State()
         except msgspec.DecodeError as error:
             raise InvariantError(f"the catalog of the snapshot is damaged: {error}") from error
+
+
+def _indexes_of(keyspace: Keyspace) -> list[list[AnyDefinition]]:
+    return [definitions_of(database.collections) for database in keyspace.databases]
 
 
 def _set_indexes(keyspace: Keyspace, database: Database, wanted: list[AnyDefinition]) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftkv.commands import costs
 from raftkv.commands.args import printable_arg
+from raftkv.commands.cluster_wide import may_redefine_indexes
 from raftkv.commands.events import GENERIC, emits
 from raftkv.commands.index_costs import admit_indexes
 from raftkv.commands.registry import Argv, Context, command
@@ -141,7 +142,7 @@ def _drop(ctx: Context, name: bytes, *, deletes_documents: bool) -> Reply:
     name = find_index(ctx, name).name
     keys: list[bytes] = []
     if deletes_documents:
-        if ctx.keyspace.slot_states is not None:
+        if not may_redefine_indexes(ctx):  # a node of an earlier release has sent it to shard 0 alone
             raise LimitError(
                 "FT.DROPINDEX does not support DD in a sharded cluster; delete the keys, then drop the index without DD"
             )

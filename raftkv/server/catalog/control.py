@@ -8,6 +8,7 @@ shard has caught up.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
@@ -99,16 +100,17 @@ class CatalogControl:
         rpc.register_steps(_PUBLISH, self._serve_publish)
         rpc.register_steps(_INSTALL, self._serve_install)
         rpc.register(_CONFIRM, lambda _request, done: confirm_users(done))
+        shards.transactions.publish_catalog = partial(self.publish, users=False)
         shards.mover.before_move.append(lambda target, done: Task(replica.call_later, self._prepare(target), done))
 
     # ------------------------------------------------------------ on the client's node
-    async def run(self, database: int, argv: Argv) -> bytes:
+    async def run(self, database: int, argv: Argv, *, is_strict: bool = False, request: bytes = b"") -> bytes:
         """Run a cluster-wide command, and return its encoded reply once every shard has its effect."""
-        reply = await self.commit(database, argv)
+        reply = await self._call(0, _RUN, Run(database, argv, is_strict=is_strict, request=request))
         await self.publish(users=False)
         return reply
 
-    async def commit(self, database: int, argv: Argv, timeout_s: float = CALL_S) -> bytes:
+    async def commit(self, database: int, argv: Argv, timeout_s: float) -> bytes:
         """Run a cluster-wide command on shard 0 alone, and return its encoded reply."""
         return await self._call(0, _RUN, Run(database, argv), timeout_s)
 

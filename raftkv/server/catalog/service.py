@@ -33,13 +33,14 @@ class CatalogService(Component):
     def enabled(self) -> bool:
         return self._shards.enabled
 
-    async def run(self, database: int, argv: Argv) -> Reply:
+    async def run(self, database: int, argv: Argv, *, is_strict: bool, request: bytes) -> Reply:
         """Run a cluster-wide command, and return its reply once every shard has its effect. Raises RaftKVError.
 
-        SCRIPT LOAD does not need the shards that are down.
+        The options are those of :class:`raftkv.machine.catalog.Run`. SCRIPT LOAD does not need the shards that are down.
         """
-        run = self._scripts.load if [*map(bytes.upper, argv[:2])] == [b"SCRIPT", b"LOAD"] else self._control.run
-        return Raw(await self._shards.spawn(run(database, argv)))
+        if [*map(bytes.upper, argv[:2])] == [b"SCRIPT", b"LOAD"]:
+            return Raw(await self._shards.spawn(self._scripts.load(database, argv)))
+        return Raw(await self._shards.spawn(self._control.run(database, argv, is_strict=is_strict, request=request)))
 
     async def share_scripts(self, digests: list[bytes], texts: Mapping[bytes, bytes]) -> set[bytes]:
         """See :meth:`ScriptSharing.share`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from contextlib import closing
+from itertools import starmap
 
 import pytest
 
@@ -47,6 +48,46 @@ def test_shards_behave_like_one_node(seed):
     case = Case("proxy", seed, 150 if seed <= 2 else 1000)
     failure = case.failure(case.steps())
     assert failure is None, search.report(case, failure, 60)
+
+
+BOOKS = "FT.CREATE books PREFIX 1 b SCHEMA t TEXT"
+DOCUMENTS = "; ".join(f"HSET b{n} t '{'red ' * (n % 4)}{'fox ' * (n % 3)}book'; SET other{n} 1" for n in range(12))
+CODE = "'#!lua name=%s\nredis.register_function(\"%s\", function(keys) %s end)'"
+PLAIN_CODE = CODE % ("plain", "one", "return 1")
+HOOKS = {
+    "refusing": ("BEFORE", 'if keys[1] == "b7" then return redis.error_reply("no") end'),
+    "in its slot": ("AFTER", 'redis.call("INCR", "count{" .. keys[1] .. "}")'),
+}
+INDEX_CASES = {
+    "flush": [
+        "FLUSHALL; FT._LIST",
+        "FT._LIST",
+        f"FT._LIST; {BOOKS}; {DOCUMENTS}; FLUSHDB; {BOOKS}",
+        "FT.SEARCH books *",
+    ],
+    "flush in MULTI": ["MULTI FLUSHDB; FT._LIST; HSET b1 t new; SWAPDB 0 1", "FT._LIST", BOOKS, "FT.SEARCH books *"],
+    "swap": ["JSON.INDEX ADD c $.n; SWAPDB 0 1; FT._LIST", "JSON.INDEX LIST; SELECT 1; FT.SEARCH books red; FT._LIST"],
+    "drop": ["FT.ALIASADD a books; FT.DROP a; FT._LIST", "FT.DROP books; FT.DROP books x", f"{BOOKS}; {DOCUMENTS}"],
+    **{
+        f"drop with a hook {name}": [
+            f"FUNCTION LOAD {CODE % ('hooks', 'f', code)}; HOOK.ADD h b* {phase} f",
+            "FT.DROPINDEX books DD",
+            "FT._LIST",
+        ]
+        for name, (phase, code) in HOOKS.items()
+    },
+    "scores": ["FT.SEARCH books red|fox WITHSCORES", "FT.AGGREGATE books 'red fox' ADDSCORES SCORER BM25STD.NORM"],
+    "functions": [f"FUNCTION LOAD {PLAIN_CODE}"] * 2 + ["FUNCTION DELETE plain"] * 2,
+}
+
+
+@pytest.mark.parametrize("case", INDEX_CASES)
+def test_indexes_and_functions_behave_as_on_a_node(target, case):
+    def step(position, line):
+        commands = [[*map(str.encode, shlex.split(item))] for item in line.removeprefix("MULTI").split(";")]
+        return Step(position, START_MS, LATEST, [group_of(TXN if line.startswith("MULTI") else PLAIN, 0, commands)])
+
+    proxy.compare(target, [*starmap(step, enumerate([f"{BOOKS}; {DOCUMENTS}", *INDEX_CASES[case]]))])
 
 
 @pytest.mark.parametrize(

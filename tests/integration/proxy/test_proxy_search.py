@@ -133,3 +133,39 @@ def test_a_cursor_belongs_to_its_user_on_one_node(sharded, proxy, other):
 def test_the_errors_of_a_shard_keep_their_text(proxy):
     assert proxy.call("FT.SEARCH", "books", "*") == "books: no such index"
     assert proxy.call("FT.INFO", "BOOKS") == "BOOKS: no such index"
+
+
+def test_the_python_client_drops_indexes_with_their_keys_and_with_a_flush(sharded, proxy):
+    with RaftKV(sharded[1].addresses) as client:
+        for drop in (["FT.DROPINDEX", "names", "DD"], ["FT.DROP", "names"], ["FLUSHDB"]):
+            client.execute("FT.CREATE", "names", "SCHEMA", "name", "TAG")
+            for shard in (0, 1):
+                client.hset(sharded.key_in(shard), "name", "ada")
+            client.execute(*drop)
+            assert (client.execute("FT._LIST"), proxy.request("FT._LIST"), client.dbsize()) == ([], [], 0)
+
+
+@pytest.mark.parametrize("command", [["FUNCTION", "DELETE", "lib"], ["FT.DROP", "names"], ["FT.DROPINDEX", "names"]])
+def test_only_a_resent_request_may_repeat_a_change(sharded, proxy, command):
+    proxy.request("FT.CREATE", "names", "SCHEMA", "name", "TAG")
+    proxy.request("FUNCTION", "LOAD", "REPLACE", "#!lua name=lib\nredis.register_function('f', function() end)")
+    with sharded.connect(1) as node:
+        session = node.request("RAFT.SESSION", "OPEN")
+        *resent, repeated = (node.call("RAFT.SESSION", "RUN", session, number, 0, *command) for number in (1, 1, 2))
+    assert (resent, repeated) == (["OK", "OK"], proxy.call(*command))
+    assert repeated != "OK"
+    proxy.request("FUNCTION", "FLUSH")
+
+
+def test_dropping_documents_is_refused_rather_than_skip_a_hook_across_slots(sharded, proxy):
+    keys, code = [sharded.key_in(0), sharded.key_in(1)], "function() redis.call('INCR', 'dropped') end"
+    proxy.request("FT.CREATE", "names", "SCHEMA", "name", "TAG")
+    for key in keys:
+        proxy.request("HSET", key, "name", "ada")
+    proxy.request("FUNCTION", "LOAD", f"#!lua name=counting\nredis.register_function('count', {code})")
+    proxy.request("HOOK.ADD", "count", keys[1], "AFTER", "count")
+    reply = proxy.call("FT.DROPINDEX", "names", "DD")
+    proxy.request("HOOK.DEL", "count")
+    proxy.request("FUNCTION", "DELETE", "counting")
+    assert "nothing was done" in reply
+    assert proxy.request("FT.SEARCH", "names", "*", "NOCONTENT") == [2, *sorted(map(str.encode, keys))]

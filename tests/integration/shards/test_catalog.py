@@ -157,7 +157,6 @@ def test_a_search_index_reaches_a_new_shard_and_follows_a_move(make_sharded):
         assert home.request("FT.TAGVALS", "people", "years") == [b"36"]
         assert other.request("FT.SYNUPDATE", "people", "group", "boy") == "OK"
         assert [node.request("FT.SYNDUMP", "everyone") for node in (home, other)] == [[b"boy", [b"group"]]] * 2
-        assert "DD in a sharded cluster" in other.call("FT.DROPINDEX", "people", "DD")
         assert other.request("FT.DROPINDEX", "people") == "OK"
         assert other.request("FLUSHDB") == "OK"
         assert [node.request("FT._LIST") for node in (home, other)] == [[b"more"]] * 2

@@ -69,6 +69,18 @@ def test_schemas_users_and_backups_reach_a_shard_that_is_not_upgraded_yet(make_s
         wait_until(lambda: home.call(*only_version_9).startswith("ERR"), "the rules of version 10")
 
 
+def check_search_with_an_old_shard(sharded, proxy):
+    proxy.request("SELECT", 1)
+    for _ in range(2):
+        proxy.request("FT.CREATE", "idx", "SCHEMA", "t", "TEXT")
+        for shard in (0, 1):
+            proxy.request("HSET", sharded.key_in(shard), "t", "red")
+        assert "cluster version 11" in proxy.call("FT.DROP", "idx")
+        assert proxy.request("FT.SEARCH", "idx", "red", "WITHSCORES")[0] == 2
+        proxy.request("FLUSHDB")
+    proxy.request("SELECT", 0)
+
+
 def test_scripts_keep_to_their_declared_keys_until_every_shard_is_upgraded(make_sharded, releases):
     sharded = make_sharded(shards=1, proxy=True, fsync="no")
     old = releases.found(sharded.prepare(), PREVIOUS)
@@ -82,6 +94,7 @@ def test_scripts_keep_to_their_declared_keys_until_every_shard_is_upgraded(make_
         assert "rolled back" in proxy.call("EVAL", text, 1, a, b)
         assert "upgrade all shards" in proxy.call("EVAL", text, 2, a, b, "third")
         assert proxy.request("MGET", a, b) == [b"1", b"1"]
+        check_search_with_an_old_shard(sharded, proxy)
         releases.restart(old, 0, CURRENT)
         wait_for_version(old)
         assert proxy.request("EVAL", text, 1, a, b) == 2

@@ -1,5 +1,7 @@
 """The catalog: changes on shard 0, and their copies on another shard."""
 
+import pytest
+
 from raftkv.access.users import User
 from raftkv.commands.scripts.runtime import digest_of
 from raftkv.machine import catalog
@@ -7,10 +9,12 @@ from raftkv.machine.batch import TXN, encode_group, header
 from raftkv.machine.catalog import CacheScript, Run, catalog_group
 from raftkv.machine.settings import configure_group
 from raftkv.machine.shards.orders import Enlist, Stage, order_group
+from raftkv.machine.shards.transaction_orders import Commit, Part, Prepare, TransactionId, transaction_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, one_line
-from raftkv.versions import LATEST, V7, V9
-from tests.unit.machine.shard_machines import DIRECTORY, ShardMachine, code_of
+from raftkv.protocol.encoder import encode
+from raftkv.versions import LATEST, V7, V9, V10
+from tests.unit.machine.shard_machines import DIRECTORY, ShardMachine, code_of, words
 
 LIBRARY = "#!lua name=lib\nredis.register_function('f', function() return %d end)"
 
@@ -88,6 +92,36 @@ def test_a_repeated_command_succeeds_but_a_conflicting_one_fails():
     assert [change(home, "FUNCTION", "LOAD", LIBRARY % number) for number in (1, 1, 2)] == [b"lib", b"lib", "ERR"]
     assert [change(home, "FUNCTION", "DELETE", name) for name in ("lib", "lib", "other")] == ["OK", "OK", "ERR"]
     assert [change(home, "SET", "a", "1"), change(home), change(home, "SCRIPT", "FLUSH", database=99)] == ["ERR"] * 3
+
+
+@pytest.mark.parametrize(("version", "expected"), [(LATEST, ["OK", "OK", "ERR"]), (V10, ["OK"] * 3)])
+def test_a_session_request_runs_once_and_strictly(version, expected):
+    home, replies = ShardMachine(0), []
+    home.version = version
+    change(home, "FUNCTION", "LOAD", LIBRARY % 1)
+    for request in (b"1", b"1", b"2"):
+        reply = home.apply(catalog_group(Run(0, b"FUNCTION DELETE lib".split(), is_strict=True, request=request)))
+        replies.append("OK" if encode(reply, 2) == b"+OK\r\n" else reply.code)
+        home.restart()
+    assert replies == expected
+
+
+@pytest.mark.parametrize("line", ["FLUSHALL", "FT.DROPINDEX idx DD", "SWAPDB 0 1"])
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_copies_follow_a_transaction_that_has_changed_indexes(line, is_created_again):
+    home, other, create = ShardMachine(0), ShardMachine(1), ["FT.CREATE", "idx", "SCHEMA", "t", "TEXT"]
+    change(home, *create)
+    base, name = content(home), TransactionId(b"node", 1, home.now_ms)
+    send(other, late := [*base.orders_after(None)])
+    for order in (Prepare(name, 0, Part(0, [words(line)]), 2, 2, 1000, revision=1), Commit(name)):
+        for shard in (home, other):
+            assert isinstance(shard.apply(transaction_group(order)), bytes)
+            shard.restart()
+    assert (content(home).revision, content(home).indexes[0]) == (base.revision + 1, [])
+    if is_created_again:
+        assert change(home, *create) == "OK"
+    send(other, [*content(home).orders_after(base), *late])
+    assert content(other).indexes == content(home).indexes
 
 
 def test_nothing_else_changes_what_the_shards_share():
