@@ -10,6 +10,7 @@ from typing import Final
 from chaos.fuzz import arguments, fixtures, lua
 from chaos.fuzz.calls import Generator, data_commands
 from chaos.fuzz.cases import Step
+from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import READS_ALL_KEYS, data_command
 from raftkv.machine.batch import PLAIN, TXN, Group
@@ -19,15 +20,11 @@ from raftkv.versions import LATEST
 KNOWN_DIFFERENCES: Final = {
     "scripts without keys": "a script cannot call commands without keys, except KEYS, SCAN, DBSIZE and RANDOMKEY",
     "transactions without keys": "nor can MULTI hold them, except for a flush or swap that no computed command follows",
-    "dropping an index with its keys": "FT.DROP and FT.DROPINDEX with DD are refused",
-    "text scores": "each shard scores by the statistics of its own documents",
-    "repeated changes of functions": "they succeed, because a cluster client sends them to every shard",
     "FT.DEL": "it is refused in a script that uses several shards",
     "compaction rules": "a rule cannot link two slots, and its series cannot be used with keys of other shards",
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
-    "flushes": "they drop the search indexes of a node, but not those of shards",
-    "SWAPDB": "it is refused unless both databases have the same indexes",
     "hooks of pops": "those of a blocking pop with several keys see only the popped key, as on a node after a wait",
+    "hooks of dropped documents": "FT.DROP and FT.DROPINDEX with DD are refused if a hook leaves its slot",
     "branches": "they are refused",
 }
 """What is not generated, because shards still differ in it. The names are those of :meth:`_Calls._features`."""
@@ -161,18 +158,12 @@ class _Calls(Generator):
         )
         if self.has_hooks and is_waiting_pop and len(keys) > 1 and command.name != "BRPOPLPUSH":
             yield "hooks of pops"
+        if self.has_hooks and deletes_documents(command, argv):
+            yield "hooks of dropped documents"
         if any(b"'TIME'" in word for word in argv):
             yield "TIME"
-        if command.name in {"FT.DROP", "FT.DROPINDEX"} and (command.name == "FT.DROP" or len(argv) > 2):
-            yield "dropping an index with its keys"
-        if command.full_name in {"FUNCTION LOAD", "FUNCTION RESTORE", "FUNCTION DELETE"} and b"REPLACE" not in argv:
-            yield "repeated changes of functions"
-        if command.name in {"FLUSHALL", "FLUSHDB", "CLEAR"}:
-            yield "flushes"
         if command.name in {"TS.CREATERULE", "TS.DELETERULE"}:
             yield "compaction rules"
-        if command.name == "FT.HYBRID" or not {b"WITHSCORES", b"ADDSCORES"}.isdisjoint(argv if not keys else ()):
-            yield "text scores"
         if not (command.keys[0] or command.key_finder or command.name in READS_ALL_KEYS):
             if self._nested:
                 yield "scripts without keys"
