@@ -8,6 +8,8 @@ from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, Route
+from raftkv.commands.traits import never
+from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.slots import PlacedPrefixes, SlotOf, slot_function
 from raftkv.rules import versioned
@@ -53,6 +55,17 @@ def single_key_commands() -> frozenset[bytes]:
         name
         for name, command in TABLE.items()
         if command.scope == "data" and command.keys == (1, 1, 1) and not (command.key_finder or command.subcommands)
+    )
+
+
+def uses_only_first_key(command: Command | None) -> bool:
+    """Return whether every call of a command uses only the value at its first argument, and in the same way."""
+    return (
+        command is not None
+        and command.keys == (1, 1, 1)
+        and command.key_finder is command.call_key_flags is command.key_prefixes is None
+        and command.cross_database is command.reads_any_key is never
+        and command.group not in UNLOCKED_GROUPS
     )
 
 

@@ -63,6 +63,8 @@ def unpack_reply(packed: bytes) -> Reply:
 
 
 def _pack(reply: Reply) -> Any:
+    if type(reply) is int or type(reply) is bytes:
+        return reply
     match reply:
         case list() | tuple():
             return [next((tag for tag, kind in _SEQUENCES.items() if type(reply) is kind), "list"), *map(_pack, reply)]

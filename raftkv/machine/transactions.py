@@ -265,7 +265,7 @@ def run_packed(runner: Runner, context: Context, packed: Argv, reply_bytes_max: 
 
 def _call_as_tried(runner: Runner, context: Context, argv: Argv, reads: UnlockedReads) -> Reply:
     """Run a command of a transaction across shards. If locks do not protect its reply, that is the one of the trial."""
-    command = data_command(argv, context.version)
+    command = None if argv[0] in SCALAR_COMMANDS else data_command(argv, context.version)
     if command is None or command.write or command.group not in UNLOCKED_GROUPS:
         return runner.call(context, argv)
     try:

@@ -44,6 +44,8 @@ def payload_bytes(reply: Reply) -> int:
     """Return the total length of all strings in a reply, at any depth."""
     if isinstance(reply, bytes):
         return len(reply)
+    if type(reply) is int:
+        return 0
     if isinstance(reply, list | tuple):
         return sum(map(payload_bytes, reply))
     if isinstance(reply, dict):

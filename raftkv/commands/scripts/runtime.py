@@ -34,6 +34,7 @@ from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
+from raftkv.store.scratch import ScratchKeyspace
 from raftkv.store.sizes import charged_length
 from raftkv.util.bounded_cache import BoundedCache
 from raftkv.work import WorkBudget
@@ -225,9 +226,9 @@ class ScriptRuntime:
         """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
         count them all. The writes that an observer must see fall back one by one, through the key filter.
         """
-        if self._calls_to_sample:
-            return False
         ctx = self._ctx
+        if self._calls_to_sample or type(ctx.keyspace) is ScratchKeyspace:  # C still converts arguments and replies
+            return False
         keyspace, meter, permit = ctx.keyspace, ctx.meter, None
         db = keyspace.databases[ctx.db_index]
         if ctx.out_of_memory or type(db) is not Database or (ctx.runner is not None and ctx.runner.refusal is not None):

@@ -11,7 +11,14 @@ from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.slots import data_command, slot_keys, slots_of, writes_all_shards, writes_prefix
+from raftkv.commands.slots import (
+    data_command,
+    slot_keys,
+    slots_of,
+    uses_only_first_key,
+    writes_all_shards,
+    writes_prefix,
+)
 from raftkv.errors import CommandError
 from raftkv.machine.packed import is_packed, slots_in, writes_in
 from raftkv.protocol.slots import SlotOf
@@ -62,8 +69,12 @@ def claim_of(
         return Claim(slots_in(commands[0], keyspace.placement, database), None, writes_in(commands[0]))
     names, is_exact, slot_of = {*keys}, True, keyspace.placement[database]
     slots = {*map(slot_of, names)}
+    claimed: dict[bytes, Argv] = {}  # the last call of each command, as a script's loop repeats some many times
     for argv in map(unwrap_script, commands):
-        command = data_command(argv, version)
+        if (last := claimed.get(argv[0])) is not None and len(last) == len(argv) and last[1] == argv[1]:
+            continue
+        if uses_only_first_key(command := data_command(argv, version)):
+            claimed[argv[0]] = argv
         if command is not None and (writes_all_shards(command) or writes_prefix(command, argv)):
             return EVERYTHING
         try:
@@ -107,9 +118,11 @@ class Locks:
         states = keyspace.slot_states
         assert states is not None
         keyspace.locked_slots, keyspace.is_locked, self.are_in_use = self.by_slot.keys(), self.covers, True
-        by_slot, alone = self.by_slot, {holder: claim}
+        by_slot, before, after = self.by_slot, None, {holder: claim}
         for slot in claim.slots:
-            by_slot[slot] = {**by_slot[slot], holder: claim} if slot in by_slot else alone
+            if (held := by_slot.get(slot)) is not before:
+                before, after = held, {**(held or {}), holder: claim}
+            by_slot[slot] = after
             if states[slot] == OWNED:
                 states[slot] = LOCKED
 

@@ -13,8 +13,8 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
 from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS, data_command, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import SORTS, reads_other_slots
+from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
-from raftkv.hooks.arguments import key_modes
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import OK
 from raftkv.server.shards.transactions.replies import Merge
@@ -46,6 +46,8 @@ class Call:
     """The shard of each key, or those that a command without keys needs. Empty if any will do."""
     split: Split | None = None
     """The commands that do its work where the keys are, if it has shards and needs no values brought together."""
+    used: list[tuple[KeyRef, str]] | None = None
+    """The result of :func:`.gathering.used_keys`, once that has been called."""
 
     @property
     def unwrapped(self) -> Argv:
@@ -67,10 +69,6 @@ class Call:
         """Whether it may use keys that it does not name."""
         return self.is_script or self.lists_keys or (self.command is not None and self.command.name in SORTS)
 
-    def key_modes(self) -> list[tuple[bytes, str]]:
-        """Return its keys, each with RO, RW, OW or RM (:mod:`raftkv.commands.key_specs`)."""
-        return [] if self.command is None else key_modes(self.command, self.unwrapped)
-
     @property
     def spans_shards(self) -> bool:
         """Whether what it does on one shard depends on another."""
@@ -80,10 +78,10 @@ class Call:
 class Resolver:
     """Resolves commands under one map of the slots."""
 
-    __slots__ = ("_database", "_owner", "_placement", "_shards")
+    __slots__ = ("_database", "_owner", "_placement", "shards")
 
     def __init__(self, owner: Callable[[int], int], shards: Sequence[int], placement: Placement, database: int) -> None:
-        self._owner, self._shards, self._placement, self._database = owner, shards, placement, database
+        self._owner, self.shards, self._placement, self._database = owner, sorted(shards), placement, database
 
     def shard_of(self, key: bytes) -> int:
         """Return the shard that owns a key."""
@@ -104,7 +102,7 @@ class Resolver:
                     database = number
                     calls.append(encode(OK, 2))
                 elif len(transaction.commands) == 1 and writes_prefix(command := data_command(argv), argv):
-                    shards = sorted(self._shards)
+                    shards = self.shards
                     pieces = Split([(shard, argv) for shard in shards], Merge.COUNTS)
                     calls.append(Call(database, argv, command, [], shards, pieces))
                 else:
@@ -124,7 +122,7 @@ class Resolver:
         command = lookup(unwrapped)
         keys = command.keys_of(unwrapped)
         if command.name in READS_ALL_KEYS:
-            return Call(database, argv, command, keys, sorted(self._shards))
+            return Call(database, argv, command, keys, self.shards)
         if not keys:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None
@@ -148,7 +146,7 @@ class Resolver:
 
     def _shards_without_keys(self, command: Command) -> list[int]:
         if writes_all_shards(command):
-            return sorted(self._shards)
+            return self.shards
         if command.routing in {ANY_SHARD, BUSY_SHARD} or (
             command.key_finder is not None and command.group != "history"
         ):

@@ -22,11 +22,12 @@ from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
-from raftkv.commands.slots import READS_ALL_KEYS
+from raftkv.commands.slots import READS_ALL_KEYS, uses_only_first_key
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.errors import CommandError, RefusedError, ScriptEndError
 from raftkv.hooks.failures import FailureLog
 from raftkv.hooks.table import HookTable
+from raftkv.machine.runner import SCALAR_COMMANDS
 from raftkv.machine.shards.transactions import REPLY_BYTES_MAX
 from raftkv.machine.transactions import discarded
 from raftkv.protocol.encoder import encode
@@ -121,6 +122,8 @@ class Evaluation:
         """The keys of the running script."""
         self._effects: list[Source] = []
         """Those of the running command."""
+        self._checked: dict[tuple[int, bytes, bytes], Call] = {}
+        """By database, name and key, the calls that a loop can repeat with other arguments and without further checks."""
         self.result_bytes = self._logged_bytes = 0
         self._failure: UnsupportedError | None = None
         """Refuses the transaction once the running script has ended, even if the script has caught the error."""
@@ -189,12 +192,17 @@ class Evaluation:
         selected, ctx.db_index = ctx.db_index, database  # a BEFORE hook has a context of its own
         try:
             if self._failure is None:
+                if len(argv) > 1 and (earlier := self._checked.get((database, argv[0], argv[1]))) is not None:
+                    return self._repeat(earlier, argv)
                 if self._remote is not None and argv[0].upper().decode("latin-1") in READS_ALL_KEYS:
                     return self._remote.ask_all_shards(database, argv)
                 call = self._resolver.resolve(database, argv)
                 if self._gate is not None and call.keys and call.command is not None and call.command.write:
                     return self._gate.run(ctx, argv)
-                return self._run_for_script(call)
+                reply = self._run_for_script(call)
+                if self._remote is not None and argv[0] in SCALAR_COMMANDS and uses_only_first_key(call.command):
+                    self._checked[database, argv[0], argv[1]] = call  # these draw no random numbers
+                return reply
         except UnsupportedError as error:
             self._failure = error.with_traceback(None)
         except CommandError as error:
@@ -202,6 +210,20 @@ class Evaluation:
         finally:
             ctx.db_index = selected
         return ScriptEndError("the script cannot go on")
+
+    def _repeat(self, earlier: Call, argv: Argv) -> Reply:
+        """Do what :meth:`_run_for_script` would for a call that differs from an earlier one only after its key."""
+        assert self._remote is not None
+        run, key_ref = self._remote.run, (earlier.database, argv[1])
+        run.next_call()
+        run.use(key_ref)
+        if run.is_remote(key_ref):
+            return self._remote.ask(earlier, argv)
+        self._changed.clear()
+        reply = reply_to(self._ctx, argv)
+        if self._changed and earlier.command is not None and earlier.command.write:
+            self._add_effect(earlier.shards[0], earlier.database, argv)
+        return reply
 
     def _watch(self) -> Callable[[float], bool]:
         """Start timing a script. A long run also ends once it has guessed, which may be why it is long."""
@@ -227,7 +249,7 @@ class Evaluation:
             remote.note_keys(call)
             if call.split is not None and remote.needs_shard(call):
                 if len(call.split.pieces) == 1:
-                    return remote.ask_shard(call.database, call.argv)
+                    return remote.ask(call, call.argv)
                 pieces = (self._resolver.resolve(call.database, piece) for _, piece in call.split.pieces)
                 reply = merge_values(call.split, [*map(self._run_for_script, pieces)])
                 named = (

@@ -17,12 +17,15 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef
+from raftkv.machine.shards.transaction_orders import Part
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.streaming import Pieces
-from raftkv.server.shards.transactions.values import Detail, Need, Value, within_limits
+from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX, Detail, Need, Value, within_limits
+from raftkv.store.value_types.registry import BY_NUMBER
 
 GUESSED_CALLS_MAX: Final = 5000
-"""A guess may lead a run into an endless loop. So it makes only this many more calls, or as many as before the guess."""
+GROWTH: Final = 16
+"""A guess may lead a run into an endless loop. So it makes only this many more calls, or this multiple of those before."""
 GUESSED_STEPS_MAX: Final = 5_000_000
 STEPS_PER_CALL: Final = 2000
 """It also ends within a second of exceeding the sum of these."""
@@ -30,7 +33,9 @@ STALLS_MAX: Final = 2
 WAITS_MAX: Final = 4
 """Once the commands on a large value have cost this many rounds, it is copied if it fits."""
 GUESSES_MAX: Final = 1000
-"""So is one for which a run guesses this many replies, because every further round would repeat all those calls."""
+"""So is one for which a run guesses this many replies, even before it has been read, because every further round would
+repeat all those calls.
+"""
 _AHEAD_BYTES_MAX: Final = 1024 * 1024
 _COMMAND_BYTES: Final = 100
 
@@ -50,6 +55,8 @@ class Findings:
     """Whether a shard has refused a script or a hook for a key outside its slots."""
     needs: dict[KeyRef, Need] = field(default_factory=dict)
     """The keys of the last run. The next attempt locks them in its first round, which cannot deadlock."""
+    untried: dict[int, Part] = field(default_factory=dict)
+    """The commands that the last run has guessed at, if they are to be tried once its keys are locked."""
     may_guess: bool = True
     """False once a shard has refused a round, because a wrong guess may have been the cause."""
     reads_all_keys: bool = False
@@ -66,6 +73,9 @@ class Tried(NamedTuple):
     time_ms: int = 0
     changes: Sequence[Sequence[Sequence[Any]]] = ()
     """For each command, the keys with hooks that it has changed."""
+
+
+_NOT_TRIED: Final = Tried()
 
 
 class Exploration:
@@ -94,6 +104,23 @@ class Exploration:
         self.values |= {(value.database, value.key): value for value in values}
         self.values = within_limits(self.values, self.needs)
 
+    def held_bytes(self, to_fetch: Iterable[KeyRef]) -> int:
+        """Return the size of the values here, once ``to_fetch`` have arrived too."""
+        large = {*self.fetched, *to_fetch}
+        return sum(value.size if key_ref in large else len(value.packed) for key_ref, value in self.values.items())
+
+    def worth_fetching(self) -> list[KeyRef]:
+        """Return the much-used values that did not fit into an answer, within what any transaction may hold."""
+        found, room = [], 2 * VALUE_BYTES_MAX - self.held_bytes(())
+        for key_ref, value in self.values.items():
+            is_wanted = (
+                not (value.is_here or key_ref in self.fetched) and self.needs[key_ref].detail is Detail.IF_FITTING
+            )
+            if is_wanted and value.size <= room and not BY_NUMBER[value.type_number].has_links:
+                found.append(key_ref)
+                room -= value.size
+        return found
+
     def clear(self) -> None:
         """Free the values and replies."""
         self.values, self.fetched, self.tried = {}, {}, {}
@@ -120,14 +147,14 @@ class Run:
         self._remote = {key_ref: {key_ref} for key_ref in exploration.values if self._is_left_there(key_ref)}
         """The keys whose present value only their shard has, each with the keys whose copies would make it known."""
         self._written: set[KeyRef] = set()
-        self._calls = self._first_guess = self.first_miss = self._reports = 0
+        self._calls = self._last_call = self.first_miss = self._reports = 0
         self._matched: dict[int, int] = {}
         self._blind_guesses: Counter[KeyRef] = Counter()
         self._guesses: dict[int, dict[tuple[bytes, ...], list[bytes]]] = {}
 
     @property
     def has_guessed(self) -> bool:
-        return self._first_guess > 0
+        return self._last_call > 0
 
     def _is_left_there(self, key_ref: KeyRef) -> bool:
         value = self._exploration.values.get(key_ref)
@@ -141,20 +168,25 @@ class Run:
     def next_call(self) -> None:
         """Count a command. Raises RunEndedError if the run has guessed enough."""
         self._calls += 1
-        allowed = max(GUESSED_CALLS_MAX, self._first_guess) if self._exploration.findings.may_guess else 0
-        if self.has_guessed and self._calls > self._first_guess + allowed:
+        if 0 < self._last_call < self._calls:
             raise RunEndedError
+
+    @property
+    def is_long(self) -> bool:
+        """Whether another run would cost more than another round."""
+        return self._calls > GUESSES_MAX
 
     def is_lost(self, steps: float) -> bool:
         """Return whether a script that has taken ``steps`` may be looping on a guess."""
         return self.has_guessed and steps > GUESSED_STEPS_MAX + STEPS_PER_CALL * self._calls
 
     def require_all_slots(self) -> None:
-        """Raise RunEndedError unless all slots are locked. The next attempt then locks them."""
+        """Have the next attempt lock all slots, unless this one has, or a short run may be here by a wrong guess."""
         if not self._exploration.has_all_slots:
-            self._exploration.findings.reads_all_keys |= not self.has_guessed
+            self._exploration.findings.reads_all_keys |= self.is_long or not self.has_guessed
             self._guess()
-            raise RunEndedError
+            if not self._exploration.findings.reads_all_keys:
+                raise RunEndedError
 
     def is_first_time(self) -> bool:
         """Return whether to report a denied command: it is no guess, and no earlier run has come this far."""
@@ -164,16 +196,21 @@ class Run:
         return is_new
 
     def _guess(self) -> None:
-        self._first_guess = self._first_guess or self._calls
+        if not self._last_call:
+            allowed = max(GUESSED_CALLS_MAX, GROWTH * self._calls) if self._exploration.findings.may_guess else 0
+            self._last_call = self._calls + allowed
 
     def use(self, key_ref: KeyRef) -> None:
         """Note a key of the running command. One that has not been read is taken to be missing."""
         if (need := self._exploration.needs.get(key_ref)) is None:
-            need = self.wanted.setdefault(key_ref, Need(*key_ref, Detail.IF_SMALL))
-            if not self.has_guessed:
-                self.first_miss = self._calls
-            self._guess()
-        self.used.setdefault(key_ref, need)
+            self._blind_guesses[key_ref] = count = self._blind_guesses.get(key_ref, 0) + 1
+            if key_ref not in self.wanted or count == GUESSES_MAX:
+                detail = Detail.IF_SMALL if count < GUESSES_MAX else Detail.IF_FITTING
+                self.wanted[key_ref] = self.used[key_ref] = Need(*key_ref, detail)
+                self.first_miss = self.first_miss if self.has_guessed else self._calls
+                self._guess()
+        elif key_ref not in self.used:
+            self.used[key_ref] = need
 
     def is_read(self, key_ref: KeyRef) -> bool:
         return key_ref in self._exploration.needs
@@ -215,7 +252,11 @@ class Run:
 
     def reply_to_last(self, shard: int, commands: Sequence[Argv], key_refs: Sequence[KeyRef]) -> bytes | None:
         """Return the packed reply to the last command of a shard's part so far, or a guess at it if there is any."""
-        tried, count, matched = self._exploration.tried.get(shard, Tried()), len(commands), self._matched.get(shard, 0)
+        tried, count, matched = (
+            self._exploration.tried.get(shard, _NOT_TRIED),
+            len(commands),
+            self._matched.get(shard, 0),
+        )
         is_same = shard not in self._counts and tried.time_ms == self._time_ms
         if is_same and commands[matched:] == tried.commands[matched:count]:
             self._matched[shard] = count
@@ -231,8 +272,10 @@ class Run:
         if shard not in self._ahead:
             self._ahead[shard] = _with_more_iterations(commands) if self._exploration.findings.may_guess else []
             self._wait_for(key_refs, 1)
-        self._blind_guesses.update(key_refs)
-        self._wait_for([key_ref for key_ref in key_refs if self._blind_guesses[key_ref] == GUESSES_MAX], WAITS_MAX)
+        for key_ref in key_refs:
+            self._blind_guesses[key_ref] += 1
+            if self._blind_guesses[key_ref] == GUESSES_MAX:
+                self._wait_for([key_ref], WAITS_MAX)
         return None
 
     def changed_by_last(self, shard: int) -> list[KeyRef] | None:

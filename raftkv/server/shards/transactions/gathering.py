@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from raftkv.commands.registry import Context
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef
-from raftkv.hooks.arguments import destination
+from raftkv.hooks.arguments import destination, key_modes
 from raftkv.server.shards.transactions.calls import Call, UnsupportedError
 from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
 from raftkv.server.shards.transactions.values import Detail, Need
@@ -36,10 +36,12 @@ def check_computable(call: Call) -> None:
 def used_keys(call: Call, keyspace: Keyspace) -> list[tuple[KeyRef, str]]:
     """Return the keys of a call with their databases, each with RO, RW, OW or RM (:mod:`raftkv.commands.key_specs`)."""
     assert call.command is not None
-    used = [((call.database, key), mode) for key, mode in call.key_modes()]
-    if (target := destination(Context(keyspace), call.command, call.unwrapped)) is not None:
-        used[1:] = [(target, "OW")]
-    return used
+    if call.used is None:
+        command, argv = call.command, call.unwrapped
+        call.used = [((call.database, key), mode) for key, mode in key_modes(command, argv)]
+        if command.cross_database(argv) and (target := destination(Context(keyspace), command, argv)) is not None:
+            call.used[1:] = [(target, "OW")]
+    return call.used
 
 
 def needs_of(call: Call, keyspace: Keyspace) -> dict[KeyRef, Need]:

@@ -31,10 +31,6 @@ class PartsBuilder:
         """The shard that runs the commands for which any would do."""
         return max(self._commands)
 
-    @property
-    def shards(self) -> list[int]:
-        return sorted(self._commands)
-
     def has_part(self, shard: int) -> bool:
         """Return whether a shard takes part in the transaction."""
         return shard in self._commands

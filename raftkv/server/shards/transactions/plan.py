@@ -77,6 +77,7 @@ class TransactionPlan:
         self.only_reads = all(call.command is not None and "readonly" in call.command.flags for call in calls)
         self.locks_everything = any(call.command and call.shards and not call.keys for call in calls)
         self._seed, self._time_us = seed, 0
+        self._has_request = transaction.session is not None or transaction.once is not None
         self._exploration: Exploration | None = None
         self._computed: set[int] = set()
         self._asked: dict[KeyRef, Need] = {}
@@ -217,6 +218,9 @@ class TransactionPlan:
             self.parts = builder.parts()
         else:
             exploration.add(self._asked, values)
+            if self._catch_up(exploration):
+                self.value_bytes = exploration.held_bytes(self.to_fetch)
+                return
             run = Run(exploration, self.at_ms)
             try:
                 self._evaluate(builder, exploration.values, exploration.fetched, run)
@@ -224,14 +228,24 @@ class TransactionPlan:
                 if not run.has_guessed:
                     raise
             exploration.findings.needs, self.to_fetch = run.used, [*run.to_fetch]
-            self.value_bytes += sum(len(value.packed) for value in exploration.values.values())
-            self.value_bytes += sum(map(run.size_of, {*exploration.fetched, *run.to_fetch} & exploration.values.keys()))
+            self.value_bytes += exploration.held_bytes(self.to_fetch)
             if run.has_guessed:
                 self._plan_open_round(exploration, run, builder)
                 return
             exploration.clear()
             self._set_parts(builder.parts())
         self.queries, self.is_final = {}, True
+
+    def _catch_up(self, exploration: Exploration) -> bool:
+        """Plan a round for what an earlier run has asked for, and return whether there is any."""
+        findings = exploration.findings
+        unread = {key_ref: need for key_ref, need in findings.needs.items() if key_ref not in exploration.needs}
+        self.parts, self.to_fetch = {}, [] if self._has_request else exploration.worth_fetching()
+        if not unread:
+            untried, findings.untried = findings.untried, {}
+            self.parts = {shard: part for shard, part in untried.items() if shard in self._shards}
+        self._ask_for(unread, () if self.only_reads else {key for _, key in unread})
+        return bool(self.parts or self.to_fetch)
 
     def _set_parts(self, parts: dict[int, Part]) -> None:
         """Take the parts that a run with open rounds has built, and find the values that they need."""
@@ -247,9 +261,8 @@ class TransactionPlan:
     def _evaluate(
         self, builder: PartsBuilder, values: Mapping[KeyRef, Value], fetched: Mapping[KeyRef, Pieces], run: Run | None
     ) -> None:
-        transaction = self._transaction
-        has_request = transaction.session is not None or transaction.once is not None
-        inputs = Inputs(self.at_ms, self._time_us, self._seed, transaction.proto, self.is_despite_oom, has_request)
+        proto = self._transaction.proto
+        inputs = Inputs(self.at_ms, self._time_us, self._seed, proto, self.is_despite_oom, self._has_request)
         last = max(self._computed, default=0)
         with closing(Evaluation(self._machine, self._resolver, builder, inputs, run)) as evaluation:
             evaluation.load(values.values(), fetched)
@@ -276,6 +289,9 @@ class TransactionPlan:
                 if (commands := run.to_try(shard, part.commands))
             }
         )
+        # New keys advance the time, which outdates the trials of the same round.
+        if not self.shipments and (self.must_restart or (run.wanted and run.is_long)):
+            exploration.findings.untried, self.parts = self.parts, {}
         self._is_stuck = exploration.is_stuck(run)
         self._ask_for(run.wanted, () if self.only_reads else {key for _, key in run.wanted}, exploration.needs)
 

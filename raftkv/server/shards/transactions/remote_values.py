@@ -16,7 +16,7 @@ from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
-from raftkv.server.shards.transactions.exploration import Run, RunEndedError
+from raftkv.server.shards.transactions.exploration import Run
 from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.splitting import merge_listings
@@ -25,6 +25,8 @@ from raftkv.server.shards.transactions.values import Detail, Need, part_query, s
 
 _MOVES: Final = frozenset({"RENAME", "RENAMENX", "COPY"})
 """The commands that store the value of their first key at their second, without looking into it."""
+_NO_KEYS: Final[dict[bytes, Reply]] = {b"KEYS": [], b"SCAN": [b"0", []], b"DBSIZE": 0, b"RANDOMKEY": None}
+"""The guesses at the commands that list keys."""
 
 
 def reply_to(ctx: Context, argv: Argv) -> Reply:
@@ -105,10 +107,13 @@ class RemoteValues:
 
     def ask_shard(self, database: int, argv: Argv) -> Reply:
         """Add a command to the part of its keys' shard, and return the reply that it has there."""
-        call = self._resolver.resolve(database, argv)
+        return self.ask(self._resolver.resolve(database, argv), argv)
+
+    def ask(self, call: Call, argv: Argv) -> Reply:
+        """Like :meth:`ask_shard`, given a call with the same command and keys as ``argv``."""
         assert call.command is not None
         shard = call.shards[0]
-        if (packed := self._add(shard, database, argv, self._keys_of(call))) is not None:
+        if (packed := self._add(shard, call.database, argv, self._keys_of(call))) is not None:
             reply = unpack_reply(packed)
         else:  # as if the value were empty
             reply = None if call.command.group in UNLOCKED_GROUPS else reply_to(self._ctx, argv)
@@ -126,9 +131,9 @@ class RemoteValues:
         self.run.next_call()
         self._check_database(database)
         self.run.require_all_slots()
-        found = [self._add(shard, database, argv, []) for shard in self._builder.shards]
+        found = [self._add(shard, database, argv, []) for shard in self._resolver.shards]
         if len(replies := [unpack_reply(packed) for packed in found if packed is not None]) < len(found):
-            raise RunEndedError
+            replies = [_NO_KEYS[argv[0].upper()]]
         return merge_listings(argv, replies, self._ctx.rng)
 
     def bring(self, call: Call) -> Stored | None:

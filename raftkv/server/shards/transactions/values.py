@@ -100,8 +100,8 @@ class Value(Struct, array_like=True):
         return self.elements >= 0
 
 
-def _left_there(database: int, key: bytes, expire_at_ms: int | None, size: int) -> Value:
-    return Value(database, key, expire_at_ms, size, -1, [])
+def _left_there(database: int, key: bytes, expire_at_ms: int | None, size: int, type_number: int) -> Value:
+    return Value(database, key, expire_at_ms, size, -1, [], type_number)
 
 
 def estimated_bytes(value: Any) -> int:
@@ -171,7 +171,7 @@ def within_limits(values: Mapping[KeyRef, Value], needs: Mapping[KeyRef, Need]) 
     total, kept = _Total(), dict(values)
     for key_ref, value in sorted(values.items(), key=lambda item: _is_optional(needs[item[0]])):
         if not value.is_here or (_is_optional(needs[key_ref]) and not total.has_room(value.size, value.elements)):
-            kept[key_ref] = _left_there(*key_ref, value.expire_at_ms, value.size)
+            kept[key_ref] = _left_there(*key_ref, value.expire_at_ms, value.size, value.type_number)
         else:
             total.add(value.key, value.size, value.elements)
     return kept
@@ -204,10 +204,10 @@ def _read(db: Database, need: Need, total: _Total) -> Value:
     key = need.key
     if _is_optional(need):
         if not _may_be_copied(db, need, total):
-            return _left_there(need.database, key, db.expire_at(key), estimated_bytes(db.stored(key)))
+            size, value_type = estimated_bytes(stored := db.stored(key)), value_type_of(stored)
+            return _left_there(need.database, key, db.expire_at(key), size, value_type.number)
     elif need.detail is not Detail.WHOLE:
-        value_type = db.type_at(key)
-        assert value_type is not None
+        value_type = value_type_of(db.stored(key))
         argv = stand_in(need, value_type.name, _part_of(db, need, value_type.name))
         return Value(need.database, key, db.expire_at(key), total.add(key, len(argv[-1])), 0, argv)
     size, elements = _known_size(db, key)

@@ -131,6 +131,29 @@ def test_a_loop_with_many_independent_reads_of_a_large_value_copies_it_at_once(w
     assert len(calls) < 7000
 
 
+@pytest.mark.parametrize(
+    ("ending", "whole_runs"), [("0", 1), ("#redis.call('KEYS', 'x*') + redis.call('DEL', 'y')", 2)]
+)
+def test_a_long_script_runs_to_its_end_as_seldom_as_it_can(world, monkeypatch, ending, whole_runs):
+    """It is dramatiq's requeue. The messages do not fit into an answer, and KEYS needs another attempt."""
+    monkeypatch.setattr(exploration, "GUESSES_MAX", 20)
+    monkeypatch.setattr(exploration, "GUESSED_CALLS_MAX", 100)
+    ids, source, target = BACKLOG[:1500], key_on(world, 0), key_on(world, 1)
+    direct(world, "SADD", source, *ids)
+    direct(world, "HSET", "messages", *(word for name in ids for word in (name, bytes(VALUE_BYTES_MAX // len(ids)))))
+    text = f"""
+        for _, id in ipairs(redis.call('SMEMBERS', ARGV[1])) do
+            if redis.call('HEXISTS', 'messages', id) > 0 then redis.call('RPUSH', ARGV[2], id) end
+        end
+        return {ending}
+    """
+    calls, call = [], evaluation.Evaluation.call
+    monkeypatch.setattr(evaluation.Evaluation, "call", lambda *args: (calls.append(1), call(*args))[1])
+    assert run(world, ["EVAL", text, 0, source, target]) == 0
+    assert sorted(direct(world, "LRANGE", target, 0, -1)) == sorted(ids)
+    assert len(calls) < whole_runs * 2 * len(ids) + 500
+
+
 @pytest.mark.parametrize("pop", ["'LPOP', KEYS[1]", "'LMOVE', KEYS[1], KEYS[2], 'LEFT', 'RIGHT'"])
 def test_a_loop_that_pops_from_a_backlog_takes_few_rounds(world, pop):
     source, target = key_on(world, 0), key_on(world, 1)
