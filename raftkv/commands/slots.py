@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
-from raftkv.commands.routing import ANY_SHARD, Route
-from raftkv.commands.traits import never
+from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD, Route
+from raftkv.commands.traits import Removes, never
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.slots import PlacedPrefixes, SlotOf, slot_function
@@ -20,7 +20,7 @@ from raftkv.versions import LATEST
 _GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
 READS_ALL_KEYS: Final = frozenset({"KEYS", "SCAN", "DBSIZE", "RANDOMKEY"})
-"""The commands without keys that a script may call across shards."""
+"""The commands that list the keys of a database."""
 
 
 def is_served(keyspace: Keyspace, slot: int) -> bool:
@@ -84,6 +84,18 @@ def slots_of(command: Command | None, keys: Iterable[bytes], slot_of: SlotOf) ->
 def writes_all_shards(command: Command) -> bool:
     """Return whether a data command changes whole databases, as FLUSHDB does."""
     return command.write and command.routing is not None and command.routing.route is Route.ALL_SHARDS
+
+
+def reads_all_shards(command: Command) -> bool:
+    """Return whether a data command reads any keys, and a transaction can merge the replies of all shards to it."""
+    if command.routing is None or command.routing is BUSY_SHARD or command.scope != "data" or command.write:
+        return False
+    return command.routing.route in {Route.ALL_SHARDS, Route.QUERY} or command.name == "SCAN"
+
+
+def is_flush(command: Command | None) -> bool:
+    """Return whether a command empties one database or all."""
+    return command is not None and command.removes in {Removes.DATABASE, Removes.ALL_DATABASES}
 
 
 def writes_prefix(command: Command | None, argv: Argv) -> bool:

@@ -15,12 +15,13 @@ from typing import Final
 from raftkv.commands.registry import Argv, Command, Context
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
-    READS_ALL_KEYS,
     check_flush,
     check_prefix,
     check_sees_all_keys,
     data_command,
+    is_flush,
     is_served,
+    reads_all_shards,
     single_key_commands,
     slot_keys,
     slots_of,
@@ -80,7 +81,10 @@ class ScriptSlot:
         command = data_command(argv, version)
         self._may_refuse &= argv[0].upper() != b"PUBLISH"
         if reads is None:  # a trial refuses every flush, and the locks in its way would be its own
-            check_flush(keyspace, command, CommandError.code)
+            try:
+                check_flush(keyspace, command, CommandError.code)
+            except LimitError as error:  # a coordinator can wait
+                raise self._leave(error.message, version) if self._via_proxy and is_flush(command) else error from None
         check_prefix(command, argv, version)
         slots = {*slots_of(command, slot_keys(command, argv), self._slot_of)}
         if not slots:
@@ -132,7 +136,8 @@ class ScriptSlot:
         try:
             check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None, self._database)
         except LimitError as error:
-            raise self._leave(error.message, version) if command.name in READS_ALL_KEYS else error from None
+            can_span = reads_all_shards(command) or is_flush(command)
+            raise self._leave(error.message, version) if can_span else error from None
 
     def _check_free(self, keyspace: Keyspace, slot: int, version: int) -> None:
         if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:

@@ -9,12 +9,12 @@ the slot moves, EXEC returns nil, as it does when a watched key has changed.
 from __future__ import annotations
 
 from functools import partial
+from itertools import filterfalse
 from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.routing import BUSY_SHARD
-from raftkv.commands.slots import READS_ALL_KEYS, slots_of, writes_all_shards
+from raftkv.commands.slots import reads_all_shards, slots_of, writes_all_shards
 from raftkv.errors import SESSIONS_FULL, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
@@ -24,7 +24,6 @@ from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import lost
 from raftkv.server.proxy.router import MOVED, Router, each_reply, keys_in
-from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.upstream import Destination, Upstream
 
 _PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBLISH", "SPUBLISH"})
@@ -42,7 +41,7 @@ def first_slot_in(queue: list[ResolvedCommand], slot_of: SlotOf) -> int | None:
 
 
 def _uses_all_keys(command: Command) -> bool:
-    return writes_all_shards(command) or command.name in READS_ALL_KEYS
+    return writes_all_shards(command) or reads_all_shards(command)
 
 
 def _needs_all_shards(queue: list[ResolvedCommand]) -> bool:
@@ -60,16 +59,20 @@ def needs_shard(queue: list[ResolvedCommand]) -> bool:
 
 def check_queued(command: Command, *, eventual: bool) -> None:
     """Raise CommandError for a command that no transaction can hold."""
-    name = command.full_name
-    spans_shards = spanning_handler(name, eventual=eventual) is not None and not _uses_all_keys(command)
-    if (spans_shards and command.routing is not BUSY_SHARD) or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
+    if (name := command.full_name) in {"SSUBSCRIBE", "SUNSUBSCRIBE"} or (name == "SCHEMA.SCAN" and not eventual):
         raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
 
 
-def check_portable(queue: list[ResolvedCommand]) -> None:
-    """Raise CommandError unless all commands of a transaction mean the same on any shard."""
-    for item in queue:
-        if item.command.scope != "data" and item.command.full_name not in _PORTABLE:
+def is_portable(item: ResolvedCommand) -> bool:
+    """Return whether a command of a transaction can be sent to another shard with the rest."""
+    return item.command.scope == "data" or item.command.full_name in _PORTABLE
+
+
+def check_portable(queue: list[ResolvedCommand], *, is_coordinated: bool = True) -> None:
+    """Raise CommandError unless each command of a transaction can run on any shard, or else on the coordinator's node."""
+    for item in filterfalse(is_portable, queue):
+        command = item.command
+        if not is_coordinated or command.routing or command.name.endswith("SUBSCRIBE") or keys_in(command, item.argv):
             raise CommandError(
                 f"Transaction discarded because of: {item.command.full_name} cannot share a transaction with keys "
                 "or scripts through the proxy; send it on its own",
@@ -142,7 +145,7 @@ class Transactions:
         slots = {*_slots_in(queue, self._router.placement[client.db])}
         if (len(slots | self._watched_slots()) > 1 or _needs_all_shards(queue)) and not client.eventual:
             raise CrossSlotError
-        check_portable(queue)
+        check_portable(queue, is_coordinated=False)
         self.last_slot = next(iter(slots), None if queue else self.last_slot)
         upstream, self._upstream = self._upstream, None
         return _Prepared(self._router, client, queue, self.last_slot, upstream)

@@ -127,8 +127,8 @@ def test_transactions(proxy, key):
     queue = [("MULTI",), ("INCR", key), ("PING",), ("SELECT", 3), ("INCRBY", key, 5), ("EXEC",), ("GET", key)]
     assert pipeline(proxy, *queue)[-2:] == [[1, "PONG", "OK", 5], b"5"]
     assert pipeline(proxy, ("MULTI",), ("ECHO", "a"), ("EXEC",))[-1] == [b"a"]
-    replies = pipeline(proxy, ("MULTI",), ("DEL", key), ("TS.QUERYINDEX", "a=b"), ("EXEC",), ("GET", key))
-    assert replies[2].startswith("ERR TS.QUERYINDEX cannot run inside a transaction")
+    replies = pipeline(proxy, ("MULTI",), ("DEL", key), ("SSUBSCRIBE", "a"), ("EXEC",), ("GET", key))
+    assert replies[2].startswith("ERR SSUBSCRIBE cannot run inside a transaction")
     assert replies[3].startswith("EXECABORT")
     assert replies[4] == b"5"
 

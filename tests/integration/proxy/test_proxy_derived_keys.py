@@ -56,7 +56,7 @@ def test_scripts_keep_their_place_in_a_pipeline(db, keys, transaction):
 
 def test_a_refused_script_does_not_fail_the_others_of_its_pipeline(db, keys):
     pipeline = db.pipeline(transaction=False)
-    pipeline.eval(NEXT_ID, 1, *keys).eval(CALL, 2, *keys, "FT.INFO", "index").eval(NEXT_ID, 1, *keys)
+    pipeline.eval(NEXT_ID, 1, *keys).eval(CALL, 2, *keys, "SWAPDB", 0, 1).eval(NEXT_ID, 1, *keys)
     first, refused, second = pipeline.execute(raise_on_error=False)
     assert (first, "names no key" in str(refused), second) == (1, True, 2)
 

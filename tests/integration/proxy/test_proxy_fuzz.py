@@ -12,6 +12,7 @@ from chaos.fuzz.arguments import START_MS
 from chaos.fuzz.cases import Step, group_of
 from chaos.fuzz.checks import CheckError
 from chaos.fuzz.modes import Case
+from chaos.fuzz.proxy_cases import _CALL_ALL as CALL_ALL
 from chaos.fuzz.proxy_target import Target
 from chaos.patches import Patch
 from raftkv.machine.batch import PLAIN, TXN
@@ -47,6 +48,35 @@ def test_shards_behave_like_one_node(seed):
     case = Case("proxy", seed, 150 if seed <= 2 else 1000)
     failure = case.failure(case.steps())
     assert failure is None, search.report(case, failure, 60)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "FT.SEARCH docs * SORTBY n; FT.AGGREGATE docs * GROUPBY 1 @tag REDUCE SUM 1 @n AS sum; FT.SEARCH none *; FT._LIST",
+        "FT.TAGVALS docs tag; FT.EXPLAIN docs word; TS.MRANGE - + FILTER a=b GROUPBY a REDUCE sum; TS.MGET FILTER a=b",
+        "FT.DEL docs A:doc; FT.DEL none B:doc; COPY B:doc A:doc; FT.DEL docs C:doc; RENAME C:doc A:doc",
+        "FT.DEL docs A:doc; LMOVE A:doc B:list LEFT LEFT",
+        "SELECT 1; MSET A 1 B 2; FLUSHDB; SET C 3; FLUSHDB NOW; RENAME A B; RENAME C A; SELECT 0; COPY A:doc B DB 1",
+    ],
+)
+def test_commands_without_keys_see_the_writes_around_them(target, text):
+    def parsed(lines):
+        tags = dict(zip(b"ABC", target.markers, strict=True))
+        rows = (line.encode().split() for line in lines.split(";"))
+        return [
+            [b"{%b}%b" % (tags[w[0]], w[1:]) if w[1:2] in b":" and w[0] in tags else w for w in row] for row in rows
+        ]
+
+    setup = parsed("FT.CREATE docs SCHEMA n NUMERIC tag TAG; HSET A:doc n 1 tag x; HSET B:doc n 2 tag y")
+    commands = parsed(
+        f"HSET C:doc n 3 tag x; TS.ADD A:ts 1 1 LABELS a b; TS.ADD B:ts 1 2 LABELS a b; {text}; DEL B:doc"
+    )
+    script = [b"EVAL", CALL_ALL, b"0", *(word for argv in commands for word in (b"%d" % len(argv), *argv))]
+    for group in (group_of(TXN, 0, commands), group_of(PLAIN, 0, [script])):
+        proxy.compare(
+            target, [Step(0, START_MS, LATEST, [group_of(PLAIN, 0, setup)]), Step(1, START_MS, LATEST, [group])]
+        )
 
 
 @pytest.mark.parametrize(

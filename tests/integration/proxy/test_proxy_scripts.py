@@ -6,24 +6,22 @@ import pytest
 
 from raftkv.admin.resp import encode
 from raftkv.commands.registry import all_commands
-from raftkv.commands.slots import READS_ALL_KEYS
-from raftkv.server.proxy.spanning import spanning_handler
+from raftkv.commands.routing import CATALOG
 
 CALL = "return redis.call(unpack(ARGV))"
 REFUSAL = "would miss the keys of other shards"
 
 
-def test_every_other_command_that_spans_shards_is_refused(proxy, key):
-    proxy.request("SET", key, 1)
+def test_only_changes_of_definitions_and_swaps_are_refused(proxy, key):
     commands = [item for parent in all_commands() for item in parent.subcommands.values() or [parent]]
-    spanning = [item for item in commands if item.scope == "data" and spanning_handler(item.full_name, eventual=False)]
-    spanning = [item for item in spanning if item.name not in READS_ALL_KEYS]
-    assert len(spanning) > 10
-    for command in spanning:
-        words = command.full_name.split()
-        reply = proxy.call("EVAL", CALL, 1, key, *words, *["0"] * (abs(command.arity) - len(words)))
-        assert ("ERR" if "noscript" in command.flags else REFUSAL) in reply, command.full_name
-    assert proxy.request("DBSIZE") == 1
+    keyless = [item for item in commands if item.scope == "data" and item.routing and not item.keys_of([b"0"] * 9)]
+    assert len(keyless) > 40
+    for command in keyless:
+        if "noscript" not in command.flags and command.group not in {"cluster", "history"}:
+            words = command.full_name.split()
+            reply = proxy.call("EVAL", CALL, 1, key, *words, *["0"] * (abs(command.arity) - len(words)))
+            is_refused = REFUSAL in str(reply) or "nothing was done" in str(reply)
+            assert is_refused == (command.routing is CATALOG or command.name == "SWAPDB"), (command.full_name, reply)
 
 
 @pytest.mark.parametrize("restricted", [False, True])

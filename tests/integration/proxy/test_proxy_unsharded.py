@@ -144,7 +144,7 @@ def test_a_lagging_node_never_takes_its_shard_for_all_keys(make_sharded):
 def test_a_transaction_that_is_queued_before_the_first_shard_never_covers_one_shard(make_sharded):
     sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
     port = sharded.proxy_ports[0][0]
-    spanning = [["TS.QUERYINDEX", "a=b"], ["FT.CREATE", "i", "SCHEMA", "t", "TAG"]]
+    spanning = [["SCHEMA.SCAN", "s", 0], ["FT.CREATE", "i", "SCHEMA", "t", "TAG"]]
     with ExitStack() as stack:
         plain, script, size, flush, *others = wires = [
             stack.enter_context(Wire(port)) for _ in range(4 + len(spanning))

@@ -11,7 +11,7 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
-from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS, data_command, writes_all_shards, writes_prefix
+from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, reads_all_shards, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import SORTS, reads_other_slots
 from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
@@ -60,14 +60,14 @@ class Call:
         return self.unwrapped[0].upper() in SCRIPTS
 
     @property
-    def lists_keys(self) -> bool:
-        """Whether it reads the names of all keys, as KEYS and DBSIZE do."""
-        return self.command is not None and self.command.name in READS_ALL_KEYS
+    def reads_all_shards(self) -> bool:
+        """Whether it may read any key, as KEYS and FT.SEARCH do."""
+        return self.command is not None and reads_all_shards(self.command)
 
     @property
     def finds_keys(self) -> bool:
         """Whether it may use keys that it does not name."""
-        return self.is_script or self.lists_keys or (self.command is not None and self.command.name in SORTS)
+        return self.is_script or self.reads_all_shards or (self.command is not None and self.command.name in SORTS)
 
     @property
     def spans_shards(self) -> bool:
@@ -121,7 +121,7 @@ class Resolver:
         unwrapped = unwrap_script(argv)
         command = lookup(unwrapped)
         keys = command.keys_of(unwrapped)
-        if command.name in READS_ALL_KEYS:
+        if reads_all_shards(command):
             return Call(database, argv, command, keys, self.shards)
         if not keys:
             shards = self._shards_without_keys(command)
@@ -152,6 +152,6 @@ class Resolver:
         ):
             return []  # the latter is a script, or is malformed
         raise UnsupportedError(
-            f"{command.full_name} cannot be part of a transaction in a sharded cluster, because it names no key; "
-            "nothing was done. Send it on its own"
+            f"{command.full_name} cannot be part of a transaction or script in a sharded cluster, because it names no "
+            "key; nothing was done. Send it on its own"
         )

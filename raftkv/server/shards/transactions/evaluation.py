@@ -22,7 +22,7 @@ from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
-from raftkv.commands.slots import READS_ALL_KEYS, uses_only_first_key
+from raftkv.commands.slots import uses_only_first_key
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.errors import CommandError, RefusedError, ScriptEndError
 from raftkv.hooks.failures import FailureLog
@@ -194,8 +194,6 @@ class Evaluation:
             if self._failure is None:
                 if len(argv) > 1 and (earlier := self._checked.get((database, argv[0], argv[1]))) is not None:
                     return self._repeat(earlier, argv)
-                if self._remote is not None and argv[0].upper().decode("latin-1") in READS_ALL_KEYS:
-                    return self._remote.ask_all_shards(database, argv)
                 call = self._resolver.resolve(database, argv)
                 if self._gate is not None and call.keys and call.command is not None and call.command.write:
                     return self._gate.run(ctx, argv)
@@ -239,6 +237,8 @@ class Evaluation:
         assert call.command is not None
         remote = self._remote
         if not call.keys and call.command.key_finder is None and call.command.name != "HELP":
+            if remote is not None and call.command.name != "SWAPDB":
+                return remote.ask_without_keys(call)
             raise UnsupportedError(
                 f"a script that runs across shards cannot call {call.command.full_name}, which names no key; nothing "
                 "was done. Send the command on its own"

@@ -229,6 +229,12 @@ class Run:
     def note_changes(self, key_refs: Iterable[KeyRef]) -> None:
         self._written.update(key_refs)
 
+    def note_flush(self, database: int | None) -> list[KeyRef]:
+        """Note that a database, or every one, has been emptied. Return the keys that may have copies to delete."""
+        flushed = [key_ref for key_ref in (*self._exploration.values, *self.used) if database in {None, key_ref[0]}]
+        self.note_changes(flushed)
+        return flushed
+
     def note_remote_write(self, used: Sequence[tuple[KeyRef, str]]) -> None:
         """Note a command that runs only on its shard, so that the copies of the keys that it changes are outdated."""
         causes = {cause for key_ref, _ in used for cause in self._remote.get(key_ref, (key_ref,))}

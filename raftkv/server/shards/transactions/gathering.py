@@ -21,7 +21,7 @@ def check_computable(call: Call) -> None:
     """Raise UnsupportedError if a call needs more than the present values of the keys that it names."""
     command = call.command
     assert command is not None
-    if call.lists_keys:
+    if call.reads_all_shards:
         raise UnsupportedError(
             f"{command.name} can be part of a transaction only when every shard has cluster version 11; nothing was "
             "done. Send it on its own"

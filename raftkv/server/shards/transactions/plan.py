@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raftkv.commands.blocking import PUT_BACK
+from raftkv.commands.slots import is_flush
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
@@ -91,7 +92,10 @@ class TransactionPlan:
             self.parts = {}
             self._ask_for({(need.database, need.key): need for need in needs}, pop.keys[-1:])
         elif findings is not None and (
-            findings.has_left_slots or any(call.finds_keys for call in spanning) or self._has_hooks_to_run(calls)
+            findings.has_left_slots
+            or any(call.finds_keys for call in spanning)
+            or (spanning and any(map(_needs_shards, calls)))
+            or self._has_hooks_to_run(calls)
         ):
             self._explore(findings)
         elif not spanning:
@@ -148,10 +152,15 @@ class TransactionPlan:
             or (call.is_script and (findings.has_left_slots or self._hooks))
             or (self._hooks and call.keys and _is_write(call))
         }
-        self._exploration, last = Exploration(findings), max(must, default=0)
-        self._computed = must | {at for at, call in calls.items() if at <= last and call.is_script}
+        last = max(must, default=0)
+        self._computed = must | {
+            at for at, call in calls.items() if at <= last and (call.is_script or _needs_shards(call))
+        }
+        findings.reads_all_keys |= any(call.shards and not call.keys for call in self._at(self._computed))
+        self._exploration = Exploration(findings)
         for call in self._at(range(last)):
-            check_may_precede(call)
+            if not is_flush(call.command):
+                check_may_precede(call)
         declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
         needs = {key_ref: Need(*key_ref, Detail.IF_SMALL) for key_ref in declared} | findings.needs
         if findings.reads_all_keys:  # this round does not check who owns a key, so it reads none
@@ -304,12 +313,16 @@ def _is_write(call: Call) -> bool:
     return call.command is not None and call.command.write
 
 
+def _needs_shards(call: Call) -> bool:
+    """Return whether a write can change the copies of values, but only together with the shards."""
+    return is_flush(call.command) or (call.command is not None and call.command.name == "FT.DEL")
+
+
 def _may_run_here(call: Call) -> bool:
     """No hook may refuse RAFT.PUTBACK, which only its shards can ensure."""
     assert call.command is not None
-    return call.is_script or (
-        bool(call.keys) and call.command.group not in UNLOCKED_GROUPS and call.argv[0] != PUT_BACK
-    )
+    is_plain = bool(call.keys) and call.command.group not in UNLOCKED_GROUPS and call.argv[0] != PUT_BACK
+    return is_plain or call.is_script or _needs_shards(call)
 
 
 def _place(builder: PartsBuilder, call: Call | bytes) -> Step:

@@ -10,11 +10,15 @@ from collections.abc import Callable, Container
 from typing import Final
 
 from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.routing import Route
+from raftkv.commands.search.pipeline import execution
 from raftkv.commands.sorting import SORTS, pattern_keys
-from raftkv.commands.traits import KeyRef
+from raftkv.commands.traits import KeyRef, Removes
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
-from raftkv.protocol.replies import Reply
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import OK, Reply
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
 from raftkv.server.shards.transactions.exploration import Run
 from raftkv.server.shards.transactions.gathering import check_computable, needs_of, used_keys
@@ -25,7 +29,7 @@ from raftkv.server.shards.transactions.values import Detail, Need, part_query, s
 
 _MOVES: Final = frozenset({"RENAME", "RENAMENX", "COPY"})
 """The commands that store the value of their first key at their second, without looking into it."""
-_NO_KEYS: Final[dict[bytes, Reply]] = {b"KEYS": [], b"SCAN": [b"0", []], b"DBSIZE": 0, b"RANDOMKEY": None}
+_NO_KEYS: Final[dict[str, Reply]] = {"KEYS": [], "SCAN": [b"0", []], "DBSIZE": 0, "RANDOMKEY": None}
 """The guesses at the commands that list keys."""
 
 
@@ -92,7 +96,7 @@ class RemoteValues:
         """Return whether a script's command, which needs no values brought together, is to run where its keys are."""
         assert call.command is not None
         if call.command.group in UNLOCKED_GROUPS:
-            return not call.command.write
+            return not call.command.write or call.command.name == "FT.DEL"
         if call.command.reads_any_key(call.argv) or not self.has_any(call):
             return False
         if call.command.name in SORTS and b"BY" in map(bytes.upper, call.argv[2:]):  # only a script's SORT orders a set
@@ -118,7 +122,10 @@ class RemoteValues:
         else:  # as if the value were empty
             reply = None if call.command.group in UNLOCKED_GROUPS else reply_to(self._ctx, argv)
         if call.command.write:
-            self.run.note_remote_write(used_keys(call, self._ctx.keyspace))
+            if call.command.name != "FT.DEL" or self.has_any(call):
+                self.run.note_remote_write(used_keys(call, self._ctx.keyspace))
+            elif reply == 1:  # only the shard knows the index, but the copy can follow
+                self._ctx.keyspace[call.database].delete(call.keys[0])
             if not isinstance(reply, CommandError):  # an error is the script's to handle
                 self.writes.append((shard, len(self._builder.commands_of(shard)) - 1))
             if (changed := self.run.changed_by_last(shard)) is None:
@@ -126,15 +133,40 @@ class RemoteValues:
             self.changed |= dict.fromkeys(changed)
         return reply
 
-    def ask_all_shards(self, database: int, argv: Argv) -> Reply:
-        """Run a command such as KEYS at this point of every shard's part, and merge the replies."""
+    def ask_without_keys(self, call: Call) -> Reply:
+        """Run a command such as KEYS, FT.SEARCH or FLUSHDB at this point of the shards' parts. Raises CommandError."""
+        command, argv = call.command, call.argv
+        assert command is not None
+        assert command.routing is not None
         self.run.next_call()
-        self._check_database(database)
-        self.run.require_all_slots()
-        found = [self._add(shard, database, argv, []) for shard in self._resolver.shards]
-        if len(replies := [unpack_reply(packed) for packed in found if packed is not None]) < len(found):
-            replies = [_NO_KEYS[argv[0].upper()]]
-        return merge_listings(argv, replies, self._ctx.rng)
+        self._check_database(call.database)
+        if call.shards:
+            self.run.require_all_slots()
+        routing, shards = command.routing, call.shards or [self._builder.highest_shard]
+
+        def ask(form: Argv) -> list[Reply]:
+            found = [self._add(shard, call.database, form, []) for shard in shards]
+            replies = [unpack_reply(packed) for packed in found if packed is not None]
+            if errors := [reply for reply in replies if isinstance(reply, CommandError)]:
+                raise errors[0]
+            return replies if len(replies) == len(shards) else []
+
+        if routing.route is Route.QUERY:
+            assert routing.parse is not None
+            request = routing.parse(argv, (query := execution.Run(None, "")).work)
+            replies = ask([*argv, execution.SHARD_ROWS])
+            return execution.merge(request, replies, query) if replies else None
+        replies = ask(argv if routing.for_shard is None else routing.for_shard(argv))
+        if command.name in _NO_KEYS:
+            return merge_listings(argv, replies or [_NO_KEYS[command.name]], self._ctx.rng)
+        if command.write:
+            self.writes += [(shard, len(self._builder.commands_of(shard)) - 1) for shard in shards]
+            for database, key in self.run.note_flush(call.database if command.removes is Removes.DATABASE else None):
+                self._ctx.keyspace[database].delete(key)
+            return OK
+        if replies and call.shards:
+            return routing.merged(argv, ReplyParser().feed(b"".join([encode(reply, 3) for reply in replies])))
+        return replies[0] if replies else None
 
     def bring(self, call: Call) -> Stored | None:
         """Provide what a command needs in order to run on the scratch keyspace: stand-ins, or else copies. If it moves a

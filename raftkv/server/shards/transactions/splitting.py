@@ -93,8 +93,6 @@ def merge_values(split: Split, replies: list[Reply]) -> Reply:
 
 def merge_listings(argv: Argv, replies: list[Reply], rng: Random) -> Reply:
     """Return the reply to KEYS, SCAN, DBSIZE or RANDOMKEY, given those of all shards. Keys are in the order of slots."""
-    if errors := [reply for reply in replies if isinstance(reply, CommandError)]:
-        return errors[0]
     match argv[0].upper():
         case b"DBSIZE":
             return sum(replies)
