@@ -11,7 +11,7 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import mark_proxied
 from raftkv.commands.registry import Argv
-from raftkv.commands.slots import READS_ALL_KEYS, writes_all_shards, writes_prefix
+from raftkv.commands.slots import reads_all_shards, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import reads_other_slots
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import split_replies
@@ -48,7 +48,7 @@ def spans_slots(node: ConnectionHost, database: int, queue: Sequence[ResolvedCom
         return True
     if any(item.command.scope == "data" and writes_all_shards(item.command) for item in queue):
         return True
-    if any(writes_prefix(item.command, item.argv) or item.command.name in READS_ALL_KEYS for item in queue):
+    if any(writes_prefix(item.command, item.argv) or reads_all_shards(item.command) for item in queue):
         return True
     return len(slots_in((item.argv for item in queue), node.machine.keyspace.placement[database])) > 1
 

@@ -74,7 +74,9 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     if client.transaction is not None and ("no_multi" in command.flags or selects_branch(command, argv)):
         raise CommandError("Command not allowed inside a transaction")
     if client.transaction is not None and is_cluster_wide(node, client, command):
-        raise not_alone_error(command)
+        is_proxied = client.standalone or client.whole_keyspace  # the proxy loads a script before the transaction
+        if not (is_proxied and command.full_name == "SCRIPT LOAD"):
+            raise not_alone_error(command)
     if command.group == "cluster" and (client.standalone or not is_cluster_node(node)):
         raise CommandError("This instance has cluster support disabled")
     if command.group == "sentinel" and node.machine.shards.number is not None:

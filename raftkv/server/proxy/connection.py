@@ -41,6 +41,7 @@ from raftkv.server.connections import (
     spans_slots,
     watch_across_slots,
 )
+from raftkv.server.proxy.beside_transaction import exec_with_rest, runs_beside
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
@@ -49,7 +50,14 @@ from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, asks_for_notifications
-from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
+from raftkv.server.proxy.transactions import (
+    Transactions,
+    check_portable,
+    check_queued,
+    first_slot_in,
+    is_portable,
+    needs_shard,
+)
 
 _ENDS: Final = frozenset({"EXEC", "RAFT.ONCE"})
 _SCRIPT_LOAD: Final = "SCRIPT LOAD"
@@ -335,26 +343,25 @@ class ProxyDispatcher(Dispatcher):
         if client.transaction is None or client.transaction_failed:
             return False
         is_lookup = resolved.command.name != "EXEC" and not client.transaction
-        return is_lookup or client.eventual or bool(client.watches) or needs_shard(client.transaction)
+        has_others = any(runs_beside(client, item) for item in client.transaction)
+        return is_lookup or has_others or client.eventual or bool(client.watches) or needs_shard(client.transaction)
 
     def _exec(self, resolved: ResolvedCommand) -> Reply:
-        queue = self.client.transaction or []
-        if self.client.eventual or not any(item.command.name.startswith("EVAL") for item in queue):
-            return self._start_transaction(resolved)
-
-        async def after_sharing() -> Reply:
-            await self._router.scripts.share(item.argv for item in queue)
-            reply = self._start_transaction(resolved)
-            return await reply if isinstance(reply, Awaitable) else reply
-
-        return after_sharing()
+        client, start = self.client, partial(self._start_transaction, resolved)
+        needs_more = (
+            item.command.name.startswith("EVAL") or runs_beside(client, item) for item in client.transaction or ()
+        )
+        if resolved.command.name == "EXEC" and any(needs_more):
+            return exec_with_rest(self._router, self.connection, self._sender, start)
+        return start()
 
     def _start_transaction(self, resolved: ResolvedCommand, *, has_left_slot: bool = False) -> Reply:
         client, queue = self.client, self.client.transaction or []
         version = self.node.machine.cluster_version
-        is_coordinated = (
-            self._are_watches_coordinated(version) if client.watches else spans_slots(self.node, client.db, queue)
-        )
+        if client.watches:
+            is_coordinated = self._are_watches_coordinated(version)
+        else:
+            is_coordinated = spans_slots(self.node, client.db, queue) or not all(map(is_portable, queue))
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"
         if queue or not is_once:
             transactions.was_coordinated = (is_coordinated or has_left_slot) and not client.eventual

@@ -37,6 +37,7 @@ from raftkv.server.connections import (
     transact,
     watch_across_slots,
 )
+from raftkv.server.proxy.beside_transaction import exec_with_rest
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import Sender, login_of, sender_of
 from raftkv.server.proxy.first_key import is_plain_pop
@@ -158,6 +159,13 @@ def _redirected(router: Router, reply: Reply) -> Reply:
 
 # ---------------------------------------------------------------- transactions
 async def _exec(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
+    start = partial(_start_transaction, connection, resolved)
+    if resolved.command.name == "RAFT.ONCE":
+        return _redirected(router, await start())
+    return _redirected(router, await exec_with_rest(router, connection, _sender(connection), start))
+
+
+def _start_transaction(connection: Connection, resolved: ResolvedCommand) -> Awaitable[Reply]:
     client = connection.client
     queue = client.transaction or []
     try:
@@ -166,7 +174,6 @@ async def _exec(router: Router, connection: Connection, resolved: ResolvedComman
         check_portable(queue)
         for item in queue:
             check_queued(item.command, eventual=False)
-        await router.scripts.share(item.authorized for item in queue)
         if resolved.command.name == "RAFT.ONCE":
             pending = exec_once_across_slots(connection, resolved, first_slot_in(queue, connection.slot_of) or 0)
         else:
@@ -174,7 +181,7 @@ async def _exec(router: Router, connection: Connection, resolved: ResolvedComman
     finally:
         leave_transaction(client)
     assert isinstance(pending, Awaitable)
-    return _redirected(router, await pending)
+    return pending
 
 
 async def _run_pipeline(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
