@@ -212,14 +212,16 @@ class Evaluation:
     def _repeat(self, earlier: Call, argv: Argv) -> Reply:
         """Do what :meth:`_run_for_script` would for a call that differs from an earlier one only after its key."""
         assert self._remote is not None
+        assert earlier.command is not None
         run, key_ref = self._remote.run, (earlier.database, argv[1])
         run.next_call()
-        run.use(key_ref)
+        if key_ref in run.wanted:
+            run.use(key_ref)
         if run.is_remote(key_ref):
             return self._remote.ask(earlier, argv)
         self._changed.clear()
-        reply = reply_to(self._ctx, argv)
-        if self._changed and earlier.command is not None and earlier.command.write:
+        reply = earlier.command.function(self._ctx, argv)
+        if self._changed and earlier.command.write:
             self._add_effect(earlier.shards[0], earlier.database, argv)
         return reply
 
