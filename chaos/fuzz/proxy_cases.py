@@ -11,18 +11,18 @@ from chaos.fuzz import arguments, fixtures, lua
 from chaos.fuzz.calls import Generator, data_commands
 from chaos.fuzz.cases import Step
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.slots import READS_ALL_KEYS, data_command
+from raftkv.commands.routing import CATALOG
+from raftkv.commands.slots import data_command
 from raftkv.machine.batch import PLAIN, TXN, Group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.versions import LATEST
 
 KNOWN_DIFFERENCES: Final = {
-    "scripts without keys": "a script cannot call commands without keys, except KEYS, SCAN, DBSIZE and RANDOMKEY",
-    "transactions without keys": "nor can MULTI hold them, except for a flush or swap that no computed command follows",
+    "definitions in transactions": "MULTI and scripts cannot change functions, indexes, hooks or schemas, or flush scripts",
+    "swaps in transactions": "SWAPDB is refused in a script, and in MULTI before a computed command",
     "dropping an index with its keys": "FT.DROP and FT.DROPINDEX with DD are refused",
     "text scores": "each shard scores by the statistics of its own documents",
     "repeated changes of functions": "they succeed, because a cluster client sends them to every shard",
-    "FT.DEL": "it is refused in a script that uses several shards",
     "compaction rules": "a rule cannot link two slots, and its series cannot be used with keys of other shards",
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
     "flushes": "they drop the search indexes of a node, but not those of shards",
@@ -173,11 +173,11 @@ class _Calls(Generator):
             yield "compaction rules"
         if command.name == "FT.HYBRID" or not {b"WITHSCORES", b"ADDSCORES"}.isdisjoint(argv if not keys else ()):
             yield "text scores"
-        if not (command.keys[0] or command.key_finder or command.name in READS_ALL_KEYS):
-            if self._nested:
-                yield "scripts without keys"
-            elif self.is_in_transaction:
-                yield "transactions without keys"
+        if self._nested or self.is_in_transaction:
+            if command.routing is CATALOG and command.full_name != "SCRIPT LOAD":
+                yield "definitions in transactions"
+            if command.name == "SWAPDB":
+                yield "swaps in transactions"
 
     def is_compared(self, argv: Argv) -> bool:
         return self._left_out.isdisjoint(self._features(argv))
