@@ -61,3 +61,10 @@ def test_the_python_client_does_the_same(sharded):
         assert (len(found), client.evalsha(digest, 0)) == (2, b"from the client")
         assert len(client.eval(CALL, 1, first, "TS.QUERYINDEX", "a=b")) == 2
         assert (client.eval(CALL, 1, first, "FLUSHDB"), client.dbsize()) == (b"OK", 0)
+
+
+def test_a_cursor_is_refused_before_anything_changes(proxy, key):
+    proxy.request("FT.CREATE", "paged", "SCHEMA", "n", "NUMERIC")
+    reply = transact(proxy, ("SET", key, 1), ("FT.AGGREGATE", "paged", "*", "WITHCURSOR"))
+    proxy.request("FT.DROPINDEX", "paged")
+    assert ("CURSOR" in reply, proxy.request("EXISTS", key)) == (True, 0), reply

@@ -259,21 +259,31 @@ def test_beside_an_old_shard_a_script_that_reaches_beyond_its_keys_does_nothing(
 
 
 @pytest.mark.parametrize("name", ["FLUSHDB", "FLUSHALL"])
-def test_a_script_that_flushes_does_nothing(cluster, name):
-    assert "on its own" in refusal(cluster, script(f"redis.call('SET', KEYS[2], 1) redis.pcall('{name}')", "a", "b"))
+def test_a_script_may_flush_unless_a_shard_is_old(cluster, old, name):
+    call = script(f"redis.call('SET', KEYS[2], 1) redis.pcall('{name}') return redis.call('INCR', KEYS[2])", "a", "b")
+    assert "on its own" in refusal(old, call)
+    cluster.run("SET c 1")
+    assert cluster.run(call, "DBSIZE") == b"*2\r\n:1\r\n:1\r\n"
+
+
+@pytest.mark.parametrize(
+    "lines", [["GET a", "TS.QUERYINDEX a=b"], ["FLUSHDB", "RENAME a b"], ["FLUSHDB", "EVAL return 2 a b"]]
+)
+def test_only_an_old_shard_refuses_commands_for_all_keys(cluster, old, lines):
+    assert "on its own" in refusal(old, *lines)
+    assert cluster.run(*lines).startswith(b"*2\r\n")
 
 
 # ------------------------------------------------------------------ refusals and limits
 @pytest.mark.parametrize(
     ("lines", "remedy"),
     [
-        (["GET a", "TS.QUERYINDEX a=b"], "on its own"),
         (["GET a", "SCRIPT FLUSH"], "on its own"),
         (["GET a", "HISTORY.REVERT TIME 1 PREFIX a"], "on its own"),
-        (["FLUSHDB", "RENAME a b"], "on its own"),
+        (["SWAPDB 0 1", "RENAME a b"], "on its own"),
         (["HISTORY.AT TIME 1 SUNION a b"], "hash tag"),
         (["TS.CREATERULE a d AGGREGATION avg 10"], "hash tag"),
-        (["FLUSHDB", "EVAL return 2 a b"], "on its own"),
+        (["SWAPDB 0 1", "EVAL return 2 a b"], "on its own"),
     ],
 )
 def test_what_cannot_be_supported_is_refused_with_a_remedy(cluster, lines, remedy):
