@@ -22,7 +22,7 @@ from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
-from raftkv.commands.slots import uses_only_first_key
+from raftkv.commands.slots import is_flush, uses_only_first_key
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.errors import CommandError, RefusedError, ScriptEndError
 from raftkv.hooks.failures import FailureLog
@@ -239,7 +239,7 @@ class Evaluation:
         assert call.command is not None
         remote = self._remote
         if not call.keys and call.command.key_finder is None and call.command.name != "HELP":
-            if remote is not None and call.command.name != "SWAPDB":
+            if remote is not None and (is_flush(call.command) or not call.command.write):
                 return remote.ask_without_keys(call)
             raise UnsupportedError(
                 f"a script that runs across shards cannot call {call.command.full_name}, which names no key; nothing "
