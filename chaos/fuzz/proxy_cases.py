@@ -12,15 +12,15 @@ from chaos.fuzz.calls import Generator, data_commands
 from chaos.fuzz.cases import Step
 from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.slots import READS_ALL_KEYS, data_command
+from raftkv.commands.routing import CATALOG
+from raftkv.commands.slots import data_command
 from raftkv.machine.batch import PLAIN, TXN, Group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.versions import LATEST
 
 KNOWN_DIFFERENCES: Final = {
-    "scripts without keys": "a script cannot call commands without keys, except KEYS, SCAN, DBSIZE and RANDOMKEY",
-    "transactions without keys": "nor can MULTI hold them, except for a flush or swap that no computed command follows",
-    "FT.DEL": "it is refused in a script that uses several shards",
+    "definitions in transactions": "MULTI and scripts cannot change functions, indexes, hooks or schemas, or flush scripts",
+    "swaps in transactions": "SWAPDB is refused in a script, and in MULTI before a computed command",
     "compaction rules": "a rule cannot link two slots, and its series cannot be used with keys of other shards",
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
     "hooks of pops": "those of a blocking pop with several keys see only the popped key, as on a node after a wait",
@@ -164,11 +164,11 @@ class _Calls(Generator):
             yield "TIME"
         if command.name in {"TS.CREATERULE", "TS.DELETERULE"}:
             yield "compaction rules"
-        if not (command.keys[0] or command.key_finder or command.name in READS_ALL_KEYS):
-            if self._nested:
-                yield "scripts without keys"
-            elif self.is_in_transaction:
-                yield "transactions without keys"
+        if self._nested or self.is_in_transaction:
+            if command.routing is CATALOG and command.full_name != "SCRIPT LOAD":
+                yield "definitions in transactions"
+            if command.name == "SWAPDB":
+                yield "swaps in transactions"
 
     def is_compared(self, argv: Argv) -> bool:
         return self._left_out.isdisjoint(self._features(argv))
