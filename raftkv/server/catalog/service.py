@@ -33,7 +33,7 @@ class CatalogService(Component):
     def enabled(self) -> bool:
         return self._shards.enabled
 
-    async def run(self, database: int, argv: Argv, *, is_strict: bool, request: bytes) -> Reply:
+    async def run(self, database: int, argv: Argv, *, is_strict: bool = False, request: bytes = b"") -> Reply:
         """Run a cluster-wide command, and return its reply once every shard has its effect. Raises RaftKVError.
 
         The options are those of :class:`raftkv.machine.catalog.Run`. SCRIPT LOAD does not need the shards that are down.
