@@ -59,7 +59,7 @@ async def _run(router: Router, connection: Connection, sender: Sender, item: Res
         if (handler := spanning_handler(command.full_name, eventual=False)) is not None:
             return await handler(router, sender, argv)
         if command.scope == "data":
-            return await connection.node.catalog.run(connection.client.db, argv)
+            return Raw((await router.ask(router.healthy_shard(), sender, [argv], writes=False, patient=True))[0])
         info = connection.context.run(command, argv)
         return await with_all_keys(router, sender, info) if has_keyspace(info) else info
     except RaftKVError as error:
