@@ -10,23 +10,20 @@ from typing import Final
 from chaos.fuzz import arguments, fixtures, lua
 from chaos.fuzz.calls import Generator, data_commands
 from chaos.fuzz.cases import Step
+from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.slots import READS_ALL_KEYS, data_command
+from raftkv.commands.routing import CATALOG
+from raftkv.commands.slots import data_command
 from raftkv.machine.batch import PLAIN, TXN, Group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.versions import LATEST
 
 KNOWN_DIFFERENCES: Final = {
-    "scripts without keys": "a script cannot call commands without keys, except KEYS, SCAN, DBSIZE and RANDOMKEY",
-    "transactions without keys": "nor can MULTI hold them, except for a flush or swap that no computed command follows",
-    "dropping an index with its keys": "FT.DROP and FT.DROPINDEX with DD are refused",
-    "text scores": "each shard scores by the statistics of its own documents",
-    "repeated changes of functions": "they succeed, because a cluster client sends them to every shard",
-    "FT.DEL": "it is refused in a script that uses several shards",
+    "definitions in transactions": "MULTI and scripts cannot change functions, indexes, hooks or schemas, or flush scripts",
+    "swaps in transactions": "SWAPDB is refused in a script, and in MULTI before a computed command",
     "compaction rules": "a rule cannot link two slots, and its series cannot be used with keys of other shards",
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
-    "flushes": "they drop the search indexes of a node, but not those of shards",
-    "SWAPDB": "it is refused unless both databases have the same indexes",
+    "hooks of dropped documents": "FT.DROP and FT.DROPINDEX with DD are refused if a hook leaves its slot",
     "branches": "they are refused",
 }
 """What is not generated, because shards still differ in it. The names are those of :meth:`_Calls._features`."""
@@ -144,7 +141,7 @@ class _Calls(Generator):
     def __init__(self, rng: Random, left_out: Collection[str]) -> None:
         super().__init__(rng, extended=False)
         self.boundary_share /= 3
-        self.is_in_transaction = False
+        self.is_in_transaction = self.has_hooks = False
         self._left_out = {*left_out, *_NOT_COMPARABLE}
         self._with_several_keys = [item for item in data_commands() if item.key_finder or item.keys[0] != item.keys[1]]
 
@@ -155,23 +152,17 @@ class _Calls(Generator):
         keys = command.keys_of(argv)
         if self._nested and command.name in _UNORDERED:
             yield "unordered replies in scripts"
+        if self.has_hooks and deletes_documents(command, argv):
+            yield "hooks of dropped documents"
         if any(b"'TIME'" in word for word in argv):
             yield "TIME"
-        if command.name in {"FT.DROP", "FT.DROPINDEX"} and (command.name == "FT.DROP" or len(argv) > 2):
-            yield "dropping an index with its keys"
-        if command.full_name in {"FUNCTION LOAD", "FUNCTION RESTORE", "FUNCTION DELETE"} and b"REPLACE" not in argv:
-            yield "repeated changes of functions"
-        if command.name in {"FLUSHALL", "FLUSHDB", "CLEAR"}:
-            yield "flushes"
         if command.name in {"TS.CREATERULE", "TS.DELETERULE"}:
             yield "compaction rules"
-        if command.name == "FT.HYBRID" or not {b"WITHSCORES", b"ADDSCORES"}.isdisjoint(argv if not keys else ()):
-            yield "text scores"
-        if not (command.keys[0] or command.key_finder or command.name in READS_ALL_KEYS):
-            if self._nested:
-                yield "scripts without keys"
-            elif self.is_in_transaction:
-                yield "transactions without keys"
+        if self._nested or self.is_in_transaction:
+            if command.routing is CATALOG and command.full_name != "SCRIPT LOAD":
+                yield "definitions in transactions"
+            if command.name == "SWAPDB":
+                yield "swaps in transactions"
 
     def is_compared(self, argv: Argv) -> bool:
         return self._left_out.isdisjoint(self._features(argv))
@@ -268,6 +259,7 @@ class _Case:
         """Yield the requests of each step, without end."""
         rng = self._rng
         hook_share, large_share = 0.05 * (rng.random() < 0.6), rng.choice((0, 0.02, 0.1))
+        self._calls.has_hooks = hook_share > 0
         yield [self._group(PLAIN, [*fixtures.DEFINITIONS, [b"FUNCTION", b"LOAD", b"REPLACE", _HOOK_LIBRARY]])]
         yield [self._group(PLAIN, [*chain(*_DATA), *(self._hook() for _ in range(3 if hook_share else 0))])]
         while True:

@@ -43,6 +43,7 @@ from raftkv.server.client_state import (
     slot_of_result,
 )
 from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.across_slots import run_cluster_wide
 from raftkv.server.connections.admission import (
     KILLS,
     ONCE,
@@ -294,7 +295,7 @@ class Dispatcher:
         if command.full_name in KILLS and not self.replies:
             return self._execute(resolved, lambda *_: kill_script(self.node))
         if is_cluster_wide(self.node, self.client, command):
-            return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, _run_cluster_wide)
+            return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, run_cluster_wide)
         kind = WRITE if command.write else READ
         timeout_ms = blocking_timeout_ms(self.client, resolved)
         if self._is_paused(resolved):
@@ -539,8 +540,3 @@ class Dispatcher:
 def _close(coroutine: Coroutine[object, object, object], _task: object) -> None:
     """A task that is cancelled before its first step never awaits its command."""
     coroutine.close()
-
-
-def _run_cluster_wide(connection: Connection, resolved: ResolvedCommand) -> Reply:
-    """Send a command that changes every shard to shard 0 (:mod:`raftkv.server.catalog`), instead of this shard's log."""
-    return connection.node.catalog.run(connection.client.db, resolved.authorized)

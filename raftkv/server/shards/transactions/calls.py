@@ -9,12 +9,13 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
+from raftkv.commands.cluster_wide import deletes_documents
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
-from raftkv.commands.slots import HASH_TAG_ADVICE, READS_ALL_KEYS, data_command, writes_all_shards, writes_prefix
+from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, reads_all_shards, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import SORTS, reads_other_slots
+from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
-from raftkv.hooks.arguments import key_modes
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import OK
 from raftkv.server.shards.transactions.replies import Merge
@@ -46,6 +47,8 @@ class Call:
     """The shard of each key, or those that a command without keys needs. Empty if any will do."""
     split: Split | None = None
     """The commands that do its work where the keys are, if it has shards and needs no values brought together."""
+    used: list[tuple[KeyRef, str]] | None = None
+    """The result of :func:`.gathering.used_keys`, once that has been called."""
 
     @property
     def unwrapped(self) -> Argv:
@@ -58,18 +61,14 @@ class Call:
         return self.unwrapped[0].upper() in SCRIPTS
 
     @property
-    def lists_keys(self) -> bool:
-        """Whether it reads the names of all keys, as KEYS and DBSIZE do."""
-        return self.command is not None and self.command.name in READS_ALL_KEYS
+    def reads_all_shards(self) -> bool:
+        """Whether it may read any key, as KEYS and FT.SEARCH do."""
+        return self.command is not None and reads_all_shards(self.command)
 
     @property
     def finds_keys(self) -> bool:
         """Whether it may use keys that it does not name."""
-        return self.is_script or self.lists_keys or (self.command is not None and self.command.name in SORTS)
-
-    def key_modes(self) -> list[tuple[bytes, str]]:
-        """Return its keys, each with RO, RW, OW or RM (:mod:`raftkv.commands.key_specs`)."""
-        return [] if self.command is None else key_modes(self.command, self.unwrapped)
+        return self.is_script or self.reads_all_shards or (self.command is not None and self.command.name in SORTS)
 
     @property
     def spans_shards(self) -> bool:
@@ -80,10 +79,10 @@ class Call:
 class Resolver:
     """Resolves commands under one map of the slots."""
 
-    __slots__ = ("_database", "_owner", "_placement", "_shards")
+    __slots__ = ("_database", "_owner", "_placement", "shards")
 
     def __init__(self, owner: Callable[[int], int], shards: Sequence[int], placement: Placement, database: int) -> None:
-        self._owner, self._shards, self._placement, self._database = owner, shards, placement, database
+        self._owner, self.shards, self._placement, self._database = owner, sorted(shards), placement, database
 
     def shard_of(self, key: bytes) -> int:
         """Return the shard that owns a key."""
@@ -104,9 +103,12 @@ class Resolver:
                     database = number
                     calls.append(encode(OK, 2))
                 elif len(transaction.commands) == 1 and writes_prefix(command := data_command(argv), argv):
-                    shards = sorted(self._shards)
+                    shards = self.shards
                     pieces = Split([(shard, argv) for shard in shards], Merge.COUNTS)
                     calls.append(Call(database, argv, command, [], shards, pieces))
+                elif len(transaction.commands) == 1 and command is not None and deletes_documents(command, argv):
+                    shards = self.shards
+                    calls.append(Call(database, argv, command, [], shards, Split([(shard, argv) for shard in shards])))
                 else:
                     calls.append(self.resolve(database, argv))
             except UnsupportedError:
@@ -123,8 +125,8 @@ class Resolver:
         unwrapped = unwrap_script(argv)
         command = lookup(unwrapped)
         keys = command.keys_of(unwrapped)
-        if command.name in READS_ALL_KEYS:
-            return Call(database, argv, command, keys, sorted(self._shards))
+        if reads_all_shards(command):
+            return Call(database, argv, command, keys, self.shards)
         if not keys:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None
@@ -148,12 +150,12 @@ class Resolver:
 
     def _shards_without_keys(self, command: Command) -> list[int]:
         if writes_all_shards(command):
-            return sorted(self._shards)
+            return self.shards
         if command.routing in {ANY_SHARD, BUSY_SHARD} or (
             command.key_finder is not None and command.group != "history"
         ):
             return []  # the latter is a script, or is malformed
         raise UnsupportedError(
-            f"{command.full_name} cannot be part of a transaction in a sharded cluster, because it names no key; "
-            "nothing was done. Send it on its own"
+            f"{command.full_name} cannot be part of a transaction or script in a sharded cluster, because it names no "
+            "key; nothing was done. Send it on its own"
         )

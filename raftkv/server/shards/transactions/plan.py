@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raftkv.commands.blocking import PUT_BACK
+from raftkv.commands.cluster_wide import deletes_documents
+from raftkv.commands.slots import is_flush
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
 from raftkv.hooks.table import HookTable, hooks_checksum
 from raftkv.machine.shards.transaction_orders import HOOKS_RAN, LOCK_ALL, Part
-from raftkv.server.shards.transactions.calls import Call, Resolver
+from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
 from raftkv.server.shards.transactions.evaluation import Evaluation, Inputs
 from raftkv.server.shards.transactions.exploration import Exploration, Findings, Run, Tried
 from raftkv.server.shards.transactions.gathering import Gathering, check_may_precede, used_keys
@@ -76,7 +78,14 @@ class TransactionPlan:
         """The sizes of the effects and replies that :meth:`complete` has computed, and of the values that it keeps."""
         self.only_reads = all(call.command is not None and "readonly" in call.command.flags for call in calls)
         self.locks_everything = any(call.command and call.shards and not call.keys for call in calls)
+        self.needs_same_catalog = any(call.command and deletes_documents(call.command, call.argv) for call in calls)
+        if self.needs_same_catalog and findings is None:
+            raise UnsupportedError(
+                "an index can be dropped with its keys only when every shard has cluster version 11; nothing was done. "
+                "Delete the keys, then use FT.DROPINDEX without DD"
+            )
         self._seed, self._time_us = seed, 0
+        self._has_request = transaction.session is not None or transaction.once is not None
         self._exploration: Exploration | None = None
         self._computed: set[int] = set()
         self._asked: dict[KeyRef, Need] = {}
@@ -90,7 +99,10 @@ class TransactionPlan:
             self.parts = {}
             self._ask_for({(need.database, need.key): need for need in needs}, pop.keys[-1:])
         elif findings is not None and (
-            findings.has_left_slots or any(call.finds_keys for call in spanning) or self._has_hooks_to_run(calls)
+            findings.has_left_slots
+            or any(call.finds_keys for call in spanning)
+            or (spanning and any(map(_needs_shards, calls)))
+            or self._has_hooks_to_run(calls)
         ):
             self._explore(findings)
         elif not spanning:
@@ -140,6 +152,12 @@ class TransactionPlan:
     def _explore(self, findings: Findings) -> None:
         """Plan to run the scripts here, except those that follow all commands that must. With hooks, all writes must."""
         calls = {at: call for at, call in enumerate(self._calls) if isinstance(call, Call)}
+        for call in calls.values():
+            if call.command is not None and call.command.checks_writes and call.shards and not call.keys:
+                raise UnsupportedError(  # only the shards know its keys, and they would skip the hooks
+                    f"a hook of this {call.command.name} uses keys outside the slot of its own; nothing was done. "
+                    "Change the keys by name instead"
+                )
         must = {
             at
             for at, call in calls.items()
@@ -147,10 +165,15 @@ class TransactionPlan:
             or (call.is_script and (findings.has_left_slots or self._hooks))
             or (self._hooks and call.keys and _is_write(call))
         }
-        self._exploration, last = Exploration(findings), max(must, default=0)
-        self._computed = must | {at for at, call in calls.items() if at <= last and call.is_script}
+        last = max(must, default=0)
+        self._computed = must | {
+            at for at, call in calls.items() if at <= last and (call.is_script or _needs_shards(call))
+        }
+        findings.reads_all_keys |= any(call.shards and not call.keys for call in self._at(self._computed))
+        self._exploration = Exploration(findings)
         for call in self._at(range(last)):
-            check_may_precede(call)
+            if not is_flush(call.command):
+                check_may_precede(call)
         declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
         needs = {key_ref: Need(*key_ref, Detail.IF_SMALL) for key_ref in declared} | findings.needs
         if findings.reads_all_keys:  # this round does not check who owns a key, so it reads none
@@ -217,6 +240,9 @@ class TransactionPlan:
             self.parts = builder.parts()
         else:
             exploration.add(self._asked, values)
+            if self._catch_up(exploration):
+                self.value_bytes = exploration.held_bytes(self.to_fetch)
+                return
             run = Run(exploration, self.at_ms)
             try:
                 self._evaluate(builder, exploration.values, exploration.fetched, run)
@@ -224,14 +250,24 @@ class TransactionPlan:
                 if not run.has_guessed:
                     raise
             exploration.findings.needs, self.to_fetch = run.used, [*run.to_fetch]
-            self.value_bytes += sum(len(value.packed) for value in exploration.values.values())
-            self.value_bytes += sum(map(run.size_of, {*exploration.fetched, *run.to_fetch} & exploration.values.keys()))
+            self.value_bytes += exploration.held_bytes(self.to_fetch)
             if run.has_guessed:
                 self._plan_open_round(exploration, run, builder)
                 return
             exploration.clear()
             self._set_parts(builder.parts())
         self.queries, self.is_final = {}, True
+
+    def _catch_up(self, exploration: Exploration) -> bool:
+        """Plan a round for what an earlier run has asked for, and return whether there is any."""
+        findings = exploration.findings
+        unread = {key_ref: need for key_ref, need in findings.needs.items() if key_ref not in exploration.needs}
+        self.parts, self.to_fetch = {}, [] if self._has_request else exploration.worth_fetching()
+        if not unread:
+            untried, findings.untried = findings.untried, {}
+            self.parts = {shard: part for shard, part in untried.items() if shard in self._shards}
+        self._ask_for(unread, () if self.only_reads else {key for _, key in unread})
+        return bool(self.parts or self.to_fetch)
 
     def _set_parts(self, parts: dict[int, Part]) -> None:
         """Take the parts that a run with open rounds has built, and find the values that they need."""
@@ -247,9 +283,8 @@ class TransactionPlan:
     def _evaluate(
         self, builder: PartsBuilder, values: Mapping[KeyRef, Value], fetched: Mapping[KeyRef, Pieces], run: Run | None
     ) -> None:
-        transaction = self._transaction
-        has_request = transaction.session is not None or transaction.once is not None
-        inputs = Inputs(self.at_ms, self._time_us, self._seed, transaction.proto, self.is_despite_oom, has_request)
+        proto = self._transaction.proto
+        inputs = Inputs(self.at_ms, self._time_us, self._seed, proto, self.is_despite_oom, self._has_request)
         last = max(self._computed, default=0)
         with closing(Evaluation(self._machine, self._resolver, builder, inputs, run)) as evaluation:
             evaluation.load(values.values(), fetched)
@@ -276,6 +311,9 @@ class TransactionPlan:
                 if (commands := run.to_try(shard, part.commands))
             }
         )
+        # New keys advance the time, which outdates the trials of the same round.
+        if not self.shipments and (self.must_restart or (run.wanted and run.is_long)):
+            exploration.findings.untried, self.parts = self.parts, {}
         self._is_stuck = exploration.is_stuck(run)
         self._ask_for(run.wanted, () if self.only_reads else {key for _, key in run.wanted}, exploration.needs)
 
@@ -288,12 +326,16 @@ def _is_write(call: Call) -> bool:
     return call.command is not None and call.command.write
 
 
+def _needs_shards(call: Call) -> bool:
+    """Return whether a write can change the copies of values, but only together with the shards."""
+    return is_flush(call.command) or (call.command is not None and call.command.name == "FT.DEL")
+
+
 def _may_run_here(call: Call) -> bool:
     """No hook may refuse RAFT.PUTBACK, which only its shards can ensure."""
     assert call.command is not None
-    return call.is_script or (
-        bool(call.keys) and call.command.group not in UNLOCKED_GROUPS and call.argv[0] != PUT_BACK
-    )
+    is_plain = bool(call.keys) and call.command.group not in UNLOCKED_GROUPS and call.argv[0] != PUT_BACK
+    return is_plain or call.is_script or _needs_shards(call)
 
 
 def _place(builder: PartsBuilder, call: Call | bytes) -> Step:
