@@ -19,6 +19,7 @@ from raftkv.versions import LATEST
 
 KNOWN_DIFFERENCES: Final = {
     "definitions in transactions": "MULTI and scripts cannot change functions, indexes, hooks or schemas, or flush scripts",
+    "refused queries": "one discards a MULTI that only reads, whose other commands a node still runs",
     "swaps in transactions": "SWAPDB is refused in a script, and in MULTI before a computed command",
     "dropping an index with its keys": "FT.DROP and FT.DROPINDEX with DD are refused",
     "text scores": "each shard scores by the statistics of its own documents",
@@ -191,9 +192,17 @@ class _Calls(Generator):
         return argv
 
 
+def _is_query(argv: Argv) -> bool:
+    return (
+        (command := data_command(argv)) is not None
+        and not (command.keys[0] or command.key_finder)
+        and argv not in _LISTINGS
+    )
+
+
 class _Case:
     def __init__(self, rng: Random, left_out: Collection[str], huge_share: float) -> None:
-        self._rng, self._huge_share = rng, huge_share
+        self._rng, self._huge_share, self._left_out = rng, huge_share, left_out
         self._calls = _Calls(rng, left_out)
         self._names = {key: self._placed(key) for key in arguments.KEYS if key.isascii() and key}
 
@@ -238,6 +247,8 @@ class _Case:
         self._calls.is_in_transaction = True
         commands = [self._command() for _ in range(rng.randint(1, 5))]
         self._calls.is_in_transaction = False
+        if "refused queries" in self._left_out and any(_is_query(argv) for argv in commands):
+            commands.append([b"DEL", b"missing"])
         if rng.random() < 0.1:
             commands.insert(rng.randrange(len(commands)), [b"SELECT", rng.choice((b"0", b"1", b"99"))])
         yield self._group(TXN, commands, database)
