@@ -78,10 +78,10 @@ class Call:
 class Resolver:
     """Resolves commands under one map of the slots."""
 
-    __slots__ = ("_database", "_owner", "_placement", "shards")
+    __slots__ = ("_database", "_owner", "_placement", "_shards")
 
     def __init__(self, owner: Callable[[int], int], shards: Sequence[int], placement: Placement, database: int) -> None:
-        self._owner, self.shards, self._placement, self._database = owner, sorted(shards), placement, database
+        self._owner, self._shards, self._placement, self._database = owner, shards, placement, database
 
     def shard_of(self, key: bytes) -> int:
         """Return the shard that owns a key."""
@@ -102,7 +102,7 @@ class Resolver:
                     database = number
                     calls.append(encode(OK, 2))
                 elif len(transaction.commands) == 1 and writes_prefix(command := data_command(argv), argv):
-                    shards = self.shards
+                    shards = sorted(self._shards)
                     pieces = Split([(shard, argv) for shard in shards], Merge.COUNTS)
                     calls.append(Call(database, argv, command, [], shards, pieces))
                 else:
@@ -122,7 +122,7 @@ class Resolver:
         command = lookup(unwrapped)
         keys = command.keys_of(unwrapped)
         if reads_all_shards(command):
-            return Call(database, argv, command, keys, self.shards)
+            return Call(database, argv, command, keys, sorted(self._shards))
         if not keys:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None
@@ -146,7 +146,7 @@ class Resolver:
 
     def _shards_without_keys(self, command: Command) -> list[int]:
         if writes_all_shards(command):
-            return self.shards
+            return sorted(self._shards)
         if command.routing in {ANY_SHARD, BUSY_SHARD} or (
             command.key_finder is not None and command.group != "history"
         ):
