@@ -63,7 +63,7 @@ def uses_only_first_key(command: Command | None) -> bool:
     return (
         command is not None
         and command.keys == (1, 1, 1)
-        and command.key_finder is command.call_key_flags is command.key_prefixes is None
+        and not (command.key_finder or command.call_key_flags or command.key_prefixes)
         and command.cross_database is command.reads_any_key is never
         and command.group not in UNLOCKED_GROUPS
     )
