@@ -87,7 +87,7 @@ SHORTCUTS: Final = {
         ("BLPOP", "BRPOP", "LMPOP", "BLMPOP", "BZPOPMIN", "BZPOPMAX", "ZMPOP", "BZMPOP"),
         Shortcut(_each_key(Detail.TYPE), _pop, shards_reply=True),
     ),
-    "SMOVE": Shortcut(lambda call: [(Detail.MEMBER, call.argv[3]), (Detail.TYPE, b"")], _set_move),
+    "SMOVE": Shortcut(lambda call: [(Detail.MEMBER, call.argv[3])] * 2, _set_move),
     "RAFT.PUTBACK": Shortcut(lambda call: [(Detail.MEMBER, call.argv[4]), (Detail.TYPE, b"")], _move_back),
     "MSETNX": Shortcut(_each_key(Detail.EXISTENCE), _set_all),
     "MSETEX": Shortcut(

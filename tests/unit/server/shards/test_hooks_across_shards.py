@@ -164,3 +164,11 @@ def test_a_shard_with_other_hooks_than_the_coordinator_takes_no_part(world):
     assert run(world, ["RENAME", source, target], timeout_s=0.2).code == "TRYAGAIN"
     world.assert_idle()
     assert direct(world, "LLEN", source) == 1
+
+
+@pytest.mark.parametrize("others", [["b"], LARGE])
+def test_moving_a_member_to_a_set_that_has_it_runs_no_hook_there(world, others):
+    source, target, _ = keys_on_each(world)
+    world.load(["SADD", source, "a", *others], ["SADD", target, "a", *others])
+    hook(world, "key*", "AFTER", "audit")
+    assert world.compare(["SMOVE", source, target, "a"]) == 1
