@@ -103,6 +103,7 @@ def test_indexes_and_functions_behave_as_on_a_node(target, case):
         "FT.SEARCH docs * SORTBY n; FT.AGGREGATE docs * GROUPBY 1 @tag REDUCE SUM 1 @n AS sum; FT.SEARCH none *; FT._LIST",
         "FT.TAGVALS docs tag; FT.EXPLAIN docs word; TS.MRANGE - + FILTER a=b GROUPBY a REDUCE sum; TS.MGET FILTER a=b",
         "FT.DEL docs A:doc; FT.DEL none B:doc; COPY B:doc A:doc; FT.DEL docs C:doc; RENAME C:doc A:doc",
+        "FT.SEARCH docs @tag:{x} WITHSCORES; FLUSHALL; FT.SEARCH docs *",
         "FT.DEL docs A:doc; LMOVE A:doc B:list LEFT LEFT",
         "SELECT 1; MSET A 1 B 2; FLUSHDB; SET C 3; FLUSHDB NOW; RENAME A B; RENAME C A; SELECT 0; COPY A:doc B DB 1",
     ],

@@ -68,3 +68,9 @@ def test_a_cursor_is_refused_before_anything_changes(proxy, key):
     reply = transact(proxy, ("SET", key, 1), ("FT.AGGREGATE", "paged", "*", "WITHCURSOR"))
     proxy.request("FT.DROPINDEX", "paged")
     assert ("CURSOR" in reply, proxy.request("EXISTS", key)) == (True, 0), reply
+
+
+def test_the_flush_of_a_script_has_dropped_the_indexes_on_all_shards(proxy, other, key):
+    proxy.request("FT.CREATE", "flushed", "SCHEMA", "n", "NUMERIC")
+    assert proxy.request("EVAL", CALL, 1, key, "FLUSHDB") == "OK"
+    assert other.request("FT._LIST") == []

@@ -107,7 +107,7 @@ class Resolver:
                     pieces = Split([(shard, argv) for shard in shards], Merge.COUNTS)
                     calls.append(Call(database, argv, command, [], shards, pieces))
                 elif len(transaction.commands) == 1 and command is not None and deletes_documents(command, argv):
-                    shards = self.shards
+                    shards = sorted(self._shards)
                     calls.append(Call(database, argv, command, [], shards, Split([(shard, argv) for shard in shards])))
                 else:
                     calls.append(self.resolve(database, argv))
