@@ -110,7 +110,7 @@ class CatalogControl:
         await self.publish(users=False)
         return reply
 
-    async def commit(self, database: int, argv: Argv, timeout_s: float) -> bytes:
+    async def commit(self, database: int, argv: Argv, timeout_s: float = CALL_S) -> bytes:
         """Run a cluster-wide command on shard 0 alone, and return its encoded reply."""
         return await self._call(0, _RUN, Run(database, argv), timeout_s)
 
