@@ -19,31 +19,21 @@ from typing import Final
 from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
 from raftkv.commands.scripts.script_slot import needs_other_slots
-from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.blocked_clients import NO_LOCK
-from raftkv.machine.shards.guard import CrossSlotError
-from raftkv.machine.shards.transaction_orders import KEEP_MS
+from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.rules import versioned
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
-from raftkv.server.connections import transact
 from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
 from raftkv.server.proxy.exchange import Exchange, Outcome
-from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, has_hooks, is_plain_pop, lock_for_pop
 from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in
-from raftkv.server.shards import Finding
 from raftkv.versions import V10
 
-OUTCOME_S: Final = KEEP_MS / 1000
-"""A pop that may have committed is not given up while the shards remember it, since its element would be lost."""
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
 PUT_BACK_S: Final = 0.1
 """The pause after a shard could not take an element back."""
 _UNKNOWN: Final = b"-%b " % UnknownOutcomeError.code.encode()
-_CROSSSLOT: Final = b"-%b " % CrossSlotError.code.encode()
-_NOT_NOW: Final = tuple(b"-%b " % error.code.encode() for error in (BusyError, NoLeaderError))
 _TRANSIENT: Final = frozenset(b"-TRYAGAIN -CLUSTERDOWN -LOADING -MISCONF -SESSIONEXPIRED -OOM -NOSPACE -NOPERM".split())
 """The errors of a write that did not run, and may run later. NOPERM follows only a concurrent change of the users."""
 
@@ -54,7 +44,8 @@ class BlockedCommand:
     def __init__(self, router: Router, sender: Sender, resolved: ResolvedCommand, timeout_ms: int) -> None:
         self._router, self._sender, self._resolved = router, sender, resolved
         self._loop = asyncio.get_running_loop()
-        self._deadline = self._loop.time() + timeout_ms / 1000 if timeout_ms else None
+        self._began = self._loop.time()
+        self._deadline = self._began + timeout_ms / 1000 if timeout_ms else None
         self._exchange: Exchange | None = None
         self._answered: Exchange | None = None
         """The exchange that has brought the reply, until its receipt."""
@@ -83,57 +74,16 @@ class BlockedCommand:
         self.unblock()
 
     async def run(self) -> bytes:
-        """Return the encoded reply. The caller must then call :meth:`give_receipt` or :meth:`undo`."""
+        """Return the encoded reply. The caller must then call :meth:`give_receipt` or :meth:`undo`, or continue across
+        slots if the reply asks for that.
+        """
         try:
             argv = await self._pin_last_ids()
-            while needs_other_slots(reply := await self._run_in_slot(argv)):  # because of a hook
-                if reply.startswith(_CROSSSLOT):  # or of other placement rules
-                    self._resolved.argv = argv
-                    break
-                if (reply := await self._run_now(argv, runs_hooks=True)) not in NILS or self._is_over:
-                    break
+            if needs_other_slots(reply := await self._run_in_slot(argv)):
+                self._resolved.argv = argv
         except RaftKVError as error:
             return encode(error, 2)
         return reply
-
-    async def _run_now(self, argv: Argv, found: Finding | None = None, *, runs_hooks: bool = False) -> bytes:
-        """Run the command without waiting. A pop takes from the first key that exists, and looks again whenever another
-        client is faster. ``found`` is the result of a probe that has just been made.
-        """
-        router, command, user, context = self._router, self._resolved.command, self._sender.user, self._sender.context
-        if not (is_plain_pop(command, argv) and all(map(self._takes_receipts, router.shards()))):
-            return await self._attempt(argv)
-        node, blocking, nil = router.node, command.blocking, encode(NIL_ARRAY, context.proto)
-        assert blocking is not None
-        runs_hooks |= has_hooks(node, blocking.keys(argv))
-        async for _ in router.attempts():
-            if len(router.shards()) == 1:  # once it is unsharded, it takes any keys but no locks
-                reply = await self._run_in_slot(argv, NO_LOCK)
-                if not (reply.startswith(_CROSSSLOT) or needs_other_slots(reply)):
-                    return reply
-            key, found, reply = await find_first_key(node, user, context.db, argv, found), None, nil
-            if key is None:
-                return nil
-            if (lock := await lock_for_pop(node, user, context.db, argv, key, runs_hooks=runs_hooks)) is not NOT_LOCKED:
-                try:
-                    reply = await self._run_in_slot(blocking.for_key(argv, key), lock.name)
-                finally:
-                    lock.release(reply.startswith(b"*") and reply not in NILS)
-                if lock.committing is not None:
-                    await asyncio.wait([lock.committing])
-            if reply.startswith(_NOT_NOW):
-                decode(reply)
-            if needs_other_slots(reply):  # this node has yet to learn of the hook
-                runs_hooks = True
-            elif reply not in NILS or self._is_abandoned:
-                return reply
-        raise BusyError(STILL_MOVING)
-
-    async def _attempt(self, argv: Argv) -> bytes:
-        """Run the command as a transaction, which does not wait."""
-        user, context = self._sender.user, self._sender.context
-        extra_s = OUTCOME_S if self._resolved.command.write else 0
-        return await transact(self._router.node, user, context.db, context.proto, [argv], outcome_timeout_s=extra_s)
 
     async def _run_in_slot(self, argv: Argv, lock: bytes = b"") -> bytes:
         """Follow the command's slot through any number of moves. Raises RaftKVError."""

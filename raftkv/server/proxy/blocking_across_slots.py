@@ -14,20 +14,29 @@ from typing import Final
 
 from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
+from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.machine.blocked_clients import NO_LOCK
+from raftkv.machine.shards.guard import CrossSlotError
+from raftkv.machine.shards.transaction_orders import KEEP_MS
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.rules import versioned
-from raftkv.server.connections import caller_of
+from raftkv.server.connections import caller_of, transact
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
-from raftkv.server.proxy.router import decode, keys_in
+from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, has_hooks, is_plain_pop, lock_for_pop
+from raftkv.server.proxy.router import STILL_MOVING, decode, keys_in
 from raftkv.server.shards import Finding
 
+OUTCOME_S: Final = KEEP_MS / 1000
+"""A pop that may have committed is not given up while the shards remember it, since its element would be lost."""
 RETRY_S: Final = 0.1
 PROBE_S: Final = 0.02
 CONTENDED_S: Final = 1.0
 """After its timeout, a command probes keys that keep changing for this long, and then locks them."""
+_CROSSSLOT: Final = b"-%b " % CrossSlotError.code.encode()
+_NOT_NOW: Final = tuple(b"-%b " % error.code.encode() for error in (BusyError, NoLeaderError))
 
 
 class BlockedAcrossSlots(BlockedCommand):
@@ -37,10 +46,10 @@ class BlockedAcrossSlots(BlockedCommand):
 
     @classmethod
     def in_place_of(cls, command: BlockedCommand) -> BlockedAcrossSlots:
-        """Continue a command whose keys have turned out to be in several slots."""
+        """Continue a command that needs other slots because of a hook, or of new placement rules."""
         other = cls(command._router, command._sender, command._resolved, 0)
         other._deadline, other._is_ending = command._deadline, command._is_ending
-        other._is_abandoned = command._is_abandoned
+        other._began, other._is_abandoned = command._began, command._is_abandoned
         return other
 
     def unblock(self) -> None:
@@ -50,8 +59,8 @@ class BlockedAcrossSlots(BlockedCommand):
 
     async def run(self) -> bytes:
         """Return the encoded reply. An outage is an error only if the keys could not be read once before the timeout."""
-        began, argv, nil = self._loop.time(), None, encode(NIL_ARRAY, self._sender.context.proto)
-        patient_until = began + self._router.node.settings.request_timeout_ms / 1000
+        argv, nil = None, encode(NIL_ARRAY, self._sender.context.proto)
+        patient_until = self._loop.time() + self._router.node.settings.request_timeout_ms / 1000
         was_empty = is_woken = False
         while True:
             try:
@@ -68,7 +77,7 @@ class BlockedAcrossSlots(BlockedCommand):
             if reply is not None and reply not in NILS:
                 return reply
             was_empty |= reply is not None
-            is_woken = not self._is_over and await self._wait(argv, began)
+            is_woken = not self._is_over and await self._wait(argv)
             if not is_woken and (was_empty or self._is_ending):
                 return nil
 
@@ -103,6 +112,45 @@ class BlockedAcrossSlots(BlockedCommand):
             if others := popping.pop(self._keys) - 1:
                 popping[self._keys] = others
 
+    async def _run_now(self, argv: Argv, found: Finding | None) -> bytes:
+        """Run the command without waiting. A pop takes from the first key that exists, and looks again whenever another
+        client is faster. ``found`` is the result of a probe that has just been made.
+        """
+        router, command, user, context = self._router, self._resolved.command, self._sender.user, self._sender.context
+        if not (is_plain_pop(command, argv) and all(map(self._takes_receipts, router.shards()))):
+            return await self._attempt(argv)
+        node, blocking, nil = router.node, command.blocking, encode(NIL_ARRAY, context.proto)
+        assert blocking is not None
+        runs_hooks = has_hooks(node, blocking.keys(argv))
+        async for _ in router.attempts():
+            if len(router.shards()) == 1:  # once it is unsharded, it takes any keys but no locks
+                reply = await self._run_in_slot(argv, NO_LOCK)
+                if not (reply.startswith(_CROSSSLOT) or needs_other_slots(reply)):
+                    return reply
+            key, found, reply = await find_first_key(node, user, context.db, argv, found), None, nil
+            if key is None:
+                return nil
+            if (lock := await lock_for_pop(node, user, context.db, argv, key, runs_hooks=runs_hooks)) is not NOT_LOCKED:
+                try:
+                    reply = await self._run_in_slot(blocking.for_key(argv, key), lock.name)
+                finally:
+                    lock.release(reply.startswith(b"*") and reply not in NILS)
+                if lock.committing is not None:
+                    await asyncio.wait([lock.committing])
+            if reply.startswith(_NOT_NOW):
+                decode(reply)
+            if needs_other_slots(reply):  # this node has yet to learn of the hook
+                runs_hooks = True
+            elif reply not in NILS or self._is_abandoned:
+                return reply
+        raise BusyError(STILL_MOVING)
+
+    async def _attempt(self, argv: Argv) -> bytes:
+        """Run the command as a transaction, which does not wait."""
+        user, context = self._sender.user, self._sender.context
+        extra_s = OUTCOME_S if self._resolved.command.write else 0
+        return await transact(self._router.node, user, context.db, context.proto, [argv], outcome_timeout_s=extra_s)
+
     async def _put_back(self, undo: list[Argv], version: int) -> None:
         if len({self._slot_of(step[1]) for step in undo}) == 1:
             await super()._put_back(undo, version)
@@ -127,11 +175,11 @@ class BlockedAcrossSlots(BlockedCommand):
             return error.code in {BusyError.code, NoLeaderError.code}
         return not self._resolved.command.write
 
-    async def _wait(self, argv: Argv, began: float) -> bool:
+    async def _wait(self, argv: Argv) -> bool:
         """Return whether a key may serve the command, or False if it has timed out or was unblocked."""
         shards, now = self._router.node.shards, self._loop.time()
         timeout_s = None if self._deadline is None else self._deadline - now
-        waiting = self._waiting = shards.wait_until_ready(self._sender.context.db, argv, timeout_s, now - began)
+        waiting = self._waiting = shards.wait_until_ready(self._sender.context.db, argv, timeout_s, now - self._began)
         try:
             await asyncio.wait([waiting])
             return not self._is_ending and waiting.result()

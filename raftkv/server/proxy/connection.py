@@ -274,7 +274,7 @@ class ProxyDispatcher(Dispatcher):
 
     async def _block(self, resolved: ResolvedCommand, command: BlockedCommand) -> bytes:
         client, reply = self.client, await command.run()
-        if needs_other_slots(reply) and self._blocked is not None:  # it was routed by outdated placement rules
+        if needs_other_slots(reply) and self._blocked is not None:
             command = BlockedAcrossSlots.in_place_of(command)
             self._blocked = command, self._blocked[1]
             reply = await command.run()

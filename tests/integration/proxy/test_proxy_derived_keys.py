@@ -122,6 +122,14 @@ def test_a_hook_writes_to_another_shard_however_its_command_is_sent(db, keys):
     assert db.lrange(log, 0, -1) == b"RPUSH LPUSH LPOP LPUSH LPOP RPOP BLPOP BRPOP".split()
 
 
+@pytest.mark.usefixtures("audited")
+def test_a_blocked_read_runs_such_a_hook_only_when_it_has_something_to_do(proxy, other, keys):
+    stream, log = keys
+    proxy.request("XGROUP", "CREATE", stream, "g", "$", "MKSTREAM")
+    assert other.request("XREADGROUP", "GROUP", "g", "c", "BLOCK", 500, "STREAMS", stream, ">") is None
+    assert proxy.request("LRANGE", log, 0, -1) == [b"XGROUP", b"XREADGROUP"]
+
+
 def test_a_hook_that_refuses_only_a_guessed_write_refuses_nothing(proxy, keys):
     proxy.request(*library("hooked", **FUNCTIONS))
     try:
