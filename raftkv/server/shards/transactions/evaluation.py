@@ -176,6 +176,8 @@ class Evaluation:
         if isinstance(reply, RefusedError):
             raise discarded(reply)
         if self._remote is not None:
+            if isinstance(reply, CommandError):
+                self._remote.run.note_failure()
             if self._remote.rolled_back:  # with copies, the next run can take them back
                 self._remote.run.require_whole([*chain(*self._remote.rolled_back)])
                 raise UnsupportedError(
@@ -188,6 +190,12 @@ class Evaluation:
 
     def call(self, context: Context, argv: Argv) -> Reply:
         """Run a command of a script or a hook, with its own hooks."""
+        reply = self._call(context, argv)
+        if self._remote is not None and self._remote.run.guesses_alike and len(argv) > 1:
+            return self._remote.run.alike((context.db_index, argv[1]), argv[0], reply)
+        return reply
+
+    def _call(self, context: Context, argv: Argv) -> Reply:
         ctx, database = self._ctx, context.db_index
         selected, ctx.db_index = ctx.db_index, database  # a BEFORE hook has a context of its own
         try:

@@ -17,7 +17,9 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef
+from raftkv.errors import CommandError
 from raftkv.machine.shards.transaction_orders import Part
+from raftkv.protocol.replies import Reply
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.streaming import Pieces
 from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX, Detail, Need, Value, within_limits
@@ -59,6 +61,8 @@ class Findings:
     """The commands that the last run has guessed at, if they are to be tried once its keys are locked."""
     may_guess: bool = True
     """False once a shard has refused a round, because a wrong guess may have been the cause."""
+    guesses_alike: bool = False
+    """Whether a script has failed on a guess. A call with a new key then gets the last real reply to its command."""
     reads_all_keys: bool = False
     """Whether a script has called a command such as KEYS, for which the next attempt locks all slots of all shards."""
     is_full: bool = False
@@ -148,6 +152,8 @@ class Run:
         """The keys whose present value only their shard has, each with the keys whose copies would make it known."""
         self._written: set[KeyRef] = set()
         self._calls = self._last_call = self.first_miss = self._reports = 0
+        self.guesses_alike = exploration.findings.guesses_alike and exploration.findings.may_guess
+        self._real_replies: dict[bytes, Reply] = {}
         self._matched: dict[int, int] = {}
         self._blind_guesses: Counter[KeyRef] = Counter()
         self._guesses: dict[int, dict[tuple[bytes, ...], list[bytes]]] = {}
@@ -188,6 +194,10 @@ class Run:
             if not self._exploration.findings.reads_all_keys:
                 raise RunEndedError
 
+    def note_failure(self) -> None:
+        """Note that a script has ended with an error."""
+        self._exploration.findings.guesses_alike |= bool(self.wanted)
+
     def is_first_time(self) -> bool:
         """Return whether to report a denied command: it is no guess, and no earlier run has come this far."""
         self._reports += 1
@@ -211,6 +221,14 @@ class Run:
                 self._guess()
         elif key_ref not in self.used:
             self.used[key_ref] = need
+
+    def alike(self, key_ref: KeyRef, name: bytes, reply: Reply) -> Reply:
+        """Return what a script gets for ``reply``, which is that of the command ``name`` for an empty or a real value."""
+        if key_ref in self._exploration.needs:
+            if reply and not isinstance(reply, CommandError):
+                self._real_replies[name] = reply
+            return reply
+        return self._real_replies.get(name, reply) if key_ref in self.wanted else reply
 
     def is_read(self, key_ref: KeyRef) -> bool:
         return key_ref in self._exploration.needs

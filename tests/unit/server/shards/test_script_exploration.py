@@ -11,7 +11,7 @@ from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_B
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards import harness
 from tests.unit.server.shards.harness import World
-from tests.unit.server.shards.twin_world import direct, finish, key_on, owner, run, start
+from tests.unit.server.shards.twin_world import TwinWorld, direct, finish, key_on, owner, run, start
 
 START_JOB = """
 local id = redis.call('LPOP', KEYS[1])
@@ -111,6 +111,26 @@ def test_many_independent_keys_take_one_round(world):
     before = entries(world)
     assert run(world, ["EVAL", "for at = 1, 1000 do redis.call('INCR', 'n' .. at) end return 1", 0]) == 1
     assert entries(world) - before < 15
+
+
+@pytest.mark.parametrize(
+    ("write", "term"),
+    [
+        (["SET", "7"], "redis.call('GET', key)"),
+        (["SET", '{"n":7}'], "cjson.decode(redis.call('GETDEL', key)).n"),
+        (["HSET", "n", "7"], "redis.call('HGETALL', key)[2]"),
+    ],
+)
+def test_keys_share_a_round_although_the_script_fails_on_a_missing_one(write, term):
+    world = TwinWorld()
+    world.load(*([write[0], f"n{at}", *write[1:]] for at in range(1, 301)))
+    before, script = (
+        entries(world),
+        f"local s = 0 for at = 1, ARGV[1] do local key = 'n' .. at s = s + {term} end return s",
+    )
+    assert world.compare(["EVAL", script, 0, 200]) == 1400
+    assert entries(world) - before < 25
+    assert isinstance(world.compare(["EVAL", script, 0, 301]), Exception)
 
 
 def test_a_loop_on_a_large_value_that_fits_copies_it_after_a_few_rounds(world):
