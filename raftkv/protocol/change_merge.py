@@ -46,6 +46,8 @@ class ShardStream:
         """The log index up to which all changes have been received. None until the stream has started."""
         self.start_ranges: list[list[int]] = []
         """The shard's slot map (first, last, shard, epoch) when the stream started."""
+        self.rules_seen = 0
+        """The newest revision of the rules that any shard is known to have had before this stream started."""
         self._epochs: list[int] = []
         self.peers: dict[int, bool] = {}
         """The other shards that the stream has named, and whether each was retired."""
@@ -153,7 +155,7 @@ class ChangeMerger(Generic[S]):
                 if shard not in self.streams:  # after the start, it is a new shard, whose whole log is news
                     self.streams[shard] = self._new_stream(shard, ENDED if retired else None if self.is_starting else 0)
         if self.is_starting and all(stream.received_index is not None for stream in self.streams.values()):
-            early = _started_before_a_move(self.streams)
+            early = _started_before_a_move(self.streams) or _started_before_new_rules([*self.streams.values()])
             for stream in early:
                 stream.restart()
             self.is_starting = bool(early)
@@ -165,6 +167,17 @@ class ChangeMerger(Generic[S]):
         if not isinstance(item, Marker):
             return False
         return item.kind not in {b"take", b"await"} or self.streams[item.other].has_given(item)
+
+
+def _started_before_new_rules(streams: list[S]) -> list[S]:
+    """Like :func:`_started_before_a_move`. Revisions may differ for good, so each one restarts a stream only once."""
+    revisions = [max((item[3] for item in stream.start_ranges if item[0] == RULES), default=0) for stream in streams]
+    newest, early = max(revisions), []
+    for stream, own in zip(streams, revisions, strict=True):
+        if max(own, stream.rules_seen) < newest:
+            stream.rules_seen = newest
+            early.append(stream)
+    return early
 
 
 def _started_before_a_move(streams: dict[int, S]) -> list[S]:

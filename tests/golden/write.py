@@ -1068,6 +1068,14 @@ def write_run_as_version_9(path: Path) -> None:
     path.write_bytes(header(STAMP_MS, V10) + encode_group(catalog.catalog_group(order)))
 
 
+def write_session_runs(path: Path) -> None:
+    """The retry gets the stored reply, and only the third order finds that the library exists."""
+    runs = (
+        catalog.Run(0, [b"FUNCTION", b"LOAD", LIBRARY], is_strict=True, request=name) for name in (b"a", b"a", b"b")
+    )
+    path.write_bytes(header(STAMP_MS, V11) + b"".join(encode_group(catalog.catalog_group(order)) for order in runs))
+
+
 def write_settings_orders(path: Path) -> None:
     change = configure_group({"notify_keyspace_events": "KEA", "maxmemory_policy": "allkeys-lru"})
     machine = StateMachine()
@@ -1258,6 +1266,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V10}-run", write_run_as_version_9
     yield f"catalog-{V10}-search", lambda path: write_extended_copy(path, search_machine())
     yield f"catalog-{V11}", write_settings_orders
+    yield f"catalog-{V11}-run", write_session_runs
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     piloted = founded.changed(SetDesired((("n1", "h1:1"), ("n4", "h4:4")))).changed(Permit("n2", "boot"))
