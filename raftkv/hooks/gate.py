@@ -137,9 +137,10 @@ class HookGate:
         gate._shards, gate._failures, gate._queue = shards, failures, deque()
         return gate
 
-    def may_see(self, key: bytes) -> bool:
+    def may_see(self, key: bytes, *, before_only: bool = False) -> bool:
         """Return whether a key of this name has a BEFORE or AFTER hook in any database."""
-        return any(index.find(database, key) for index in (self._before, self._after) for database in index.prefixes)
+        indexes = [self._before] if before_only else [self._before, self._after]
+        return any(index.find(database, key) for index in indexes for database in index.prefixes)
 
     def set_hooks(self, hooks: Sequence[tuple[int, Hook]]) -> None:
         """Replace the hooks, which are given with their databases and in the order in which they run."""

@@ -43,6 +43,7 @@ class BlockedAcrossSlots(BlockedCommand):
     """A blocking command that waits on the proxy's node."""
 
     _waiting: asyncio.Future[bool] | None = None
+    _has_run = False
 
     @classmethod
     def in_place_of(cls, command: BlockedCommand) -> BlockedAcrossSlots:
@@ -89,6 +90,8 @@ class BlockedAcrossSlots(BlockedCommand):
         contended_until = self._loop.time() + CONTENDED_S
         while True:
             found = await node.shards.probe(sender.context.db, argv, caller_of(node, sender.user))
+            if self._may_be_refused:
+                return await self._take(argv, found)
             if found.is_empty:
                 return encode(NIL_ARRAY, sender.context.proto)
             if found.must_run or found.elements > node.shards.control.waiters.popping.get(self._keys, 0):
@@ -99,6 +102,12 @@ class BlockedAcrossSlots(BlockedCommand):
                 return await self._take(argv, found)
             await asyncio.sleep(PROBE_S)
 
+    @property
+    def _may_be_refused(self) -> bool:
+        """Whether BEFORE hooks have yet to see the command. As on a node, they do so once even if its keys are empty."""
+        is_new_write = self._resolved.command.write and not self._has_run
+        return is_new_write and has_hooks(self._router.node, self._keys[1], before_only=True)
+
     @cached_property
     def _keys(self) -> tuple[int, frozenset[bytes]]:
         return self._sender.context.db, frozenset(keys_in(self._resolved.command, self._resolved.argv))
@@ -107,7 +116,8 @@ class BlockedAcrossSlots(BlockedCommand):
         popping = self._router.node.shards.control.waiters.popping
         popping[self._keys] = popping.get(self._keys, 0) + 1
         try:
-            return await self._run_now(argv, found)
+            reply, self._has_run = await self._run_now(argv, found), True
+            return reply
         finally:
             if others := popping.pop(self._keys) - 1:
                 popping[self._keys] = others
@@ -122,12 +132,14 @@ class BlockedAcrossSlots(BlockedCommand):
         node, blocking, nil = router.node, command.blocking, encode(NIL_ARRAY, context.proto)
         assert blocking is not None
         runs_hooks = has_hooks(node, blocking.keys(argv))
+        if_empty = blocking.keys(argv)[0] if self._may_be_refused else None
         async for _ in router.attempts():
             if len(router.shards()) == 1:  # once it is unsharded, it takes any keys but no locks
                 reply = await self._run_in_slot(argv, NO_LOCK)
                 if not (reply.startswith(_CROSSSLOT) or needs_other_slots(reply)):
                     return reply
             key, found, reply = await find_first_key(node, user, context.db, argv, found), None, nil
+            key, if_empty = if_empty if key is None else key, None
             if key is None:
                 return nil
             if (lock := await lock_for_pop(node, user, context.db, argv, key, runs_hooks=runs_hooks)) is not NOT_LOCKED:

@@ -10,7 +10,7 @@ A hook may use the keys of other shards. So the transaction runs a pop that has 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
@@ -65,10 +65,10 @@ async def find_first_key(
     return next(compress(keys, counts), None)
 
 
-def has_hooks(node: ConnectionHost, keys: list[bytes]) -> bool:
+def has_hooks(node: ConnectionHost, keys: Iterable[bytes], *, before_only: bool = False) -> bool:
     """Return whether a write to these keys may run a hook that uses other keys."""
     hooks = HookTable.find(node.machine.keyspace)
-    return hooks is not None and any(map(hooks.gate.may_see, keys))
+    return hooks is not None and any(hooks.gate.may_see(key, before_only=before_only) for key in keys)
 
 
 async def lock_for_pop(

@@ -130,6 +130,21 @@ def test_a_blocked_read_runs_such_a_hook_only_when_it_has_something_to_do(proxy,
     assert proxy.request("LRANGE", log, 0, -1) == [b"XGROUP", b"XREADGROUP"]
 
 
+@pytest.mark.parametrize("command", ["BLPOP A B 0.01", "BLMOVE A B LEFT LEFT 0.01"])
+def test_a_hook_refuses_a_blocking_command_although_its_keys_are_empty(proxy, keys, command):
+    body = "if redis.call('GET', 'closed') then return redis.error_reply('closed') end"
+    argv = [dict(zip("AB", keys, strict=True)).get(word, word) for word in command.split()]
+    proxy.request(*library("guard", guard=body))
+    try:
+        proxy.request("HOOK.ADD", "guard", keys[0], "BEFORE", "guard")
+        assert proxy.request(*argv) is None
+        proxy.request("SET", "closed", 1)
+        assert proxy.call(*argv).startswith("REJECTED")
+    finally:
+        proxy.request("HOOK.DEL", "guard")
+        proxy.request("FUNCTION", "DELETE", "guard")
+
+
 def test_a_hook_that_refuses_only_a_guessed_write_refuses_nothing(proxy, keys):
     proxy.request(*library("hooked", **FUNCTIONS))
     try:
