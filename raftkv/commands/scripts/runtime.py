@@ -19,7 +19,7 @@ from raftkv.commands.registry import TABLE, Argv, Command, Context
 from raftkv.commands.request_memory import PAIR_BYTES, new_budget
 from raftkv.commands.scripts.locks import ACQUIRE_WITH_TOKEN, check_fencing_counter
 from raftkv.commands.scripts.refusals import Refusals
-from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
+from raftkv.commands.scripts.script_slot import ScriptSlot, unlike_refusal, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, UnlockedReads
 from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError, ScriptEndError
@@ -187,7 +187,9 @@ class ScriptRuntime:
             if is_sharded and (slot := self._slot.refused) is not None:
                 ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
-            if is_sharded and (self._slot.left or isinstance(reply, CommandError)):
+            if isinstance(reply, CommandError):
+                reply = unlike_refusal(reply, ctx.version)
+            if is_sharded and self._slot.left:
                 reply = self._slot.final_reply(reply, ctx.version)
             if isinstance(reply, CommandError) and (is_sharded or ctx.keyspace.databases[database].eventual):
                 return without_redirect(reply)  # an eventual database has no slots, but may be on a shard

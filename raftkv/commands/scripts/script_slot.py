@@ -113,14 +113,8 @@ class ScriptSlot:
 
     @versioned
     def final_reply(self, reply: Reply, _version: int) -> Reply:
-        """Return the refusal of a script that has left its slots, even if it has caught the error. No other reply may
-        end like it, or the script would run twice.
-        """
-        if self.left is not None:
-            return LimitError(self.left + _ROLLED_BACK)
-        if isinstance(reply, CommandError) and needs_other_slots(line := encode(reply, 2)):
-            return reply if isinstance(reply, RefusedError) else CommandError(f"{line[1:-2].decode(errors='replace')}.")
-        return reply
+        """Return the refusal of a script that has left its slots, even if it has caught the error."""
+        return reply if self.left is None else LimitError(self.left + _ROLLED_BACK)
 
     @versioned
     def _leave(self, message: str, _version: int) -> LimitError:
@@ -175,6 +169,15 @@ def _sorts_by_other_slots(command: Command | None, argv: Argv, placed: PlacedPre
 def needs_other_slots(reply: bytes) -> bool:
     """Return whether the encoded reply to a script says that it was rolled back for leaving its slots."""
     return reply.endswith(NEEDS_OTHER_SLOTS_END) and reply.startswith(b"-")
+
+
+@versioned
+def unlike_refusal(error: CommandError, _version: int) -> CommandError:
+    """Return a script's own error, which must not end like that refusal on any cluster, or the script would run twice."""
+    if isinstance(error, RefusedError) or not needs_other_slots(line := encode(error, 2)):
+        return error
+    code, _, message = line[1:-2].decode(errors="replace").partition(" ")
+    return CommandError(f"{message}.", code=code)
 
 
 def without_redirect(error: CommandError) -> CommandError:

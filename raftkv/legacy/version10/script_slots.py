@@ -1,7 +1,7 @@
 """A script could catch the error for a key outside its slots, and that of SORT for such a pattern."""
 
 from raftkv.commands.scripts import script_slot
-from raftkv.errors import LimitError
+from raftkv.errors import CommandError, LimitError
 from raftkv.legacy import replaces
 from raftkv.protocol.replies import Reply
 
@@ -9,6 +9,11 @@ from raftkv.protocol.replies import Reply
 @replaces(script_slot.ScriptSlot.final_reply, script_slot.ScriptSlot.leave_with_hook)
 def _own_reply(_slot: object, reply: Reply, _version: int) -> Reply:
     return reply
+
+
+@replaces(script_slot.unlike_refusal)
+def _own_error(error: CommandError, _version: int) -> CommandError:
+    return error
 
 
 @replaces(script_slot.ScriptSlot._leave)

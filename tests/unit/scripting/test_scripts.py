@@ -16,13 +16,13 @@ from chaos.fuzz import queries
 from raftkv.commands.registry import TABLE, Context, lookup
 from raftkv.commands.scripts import runtime
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
-from raftkv.errors import ApplyFailedError, CommandError
+from raftkv.errors import NEEDS_OTHER_SLOTS, ApplyFailedError, CommandError
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.protocol.encoder import encode
 from raftkv.scripting import engine
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import TRANSIENT_MAX
-from raftkv.versions import LATEST, V1, V2, V4, V7, V9, redis_version
+from raftkv.versions import LATEST, V1, V2, V4, V7, V9, V10, V11, redis_version
 from tests.unit.scripting.script_replica import Replica
 
 TEXTS = (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT)
@@ -608,3 +608,9 @@ def test_a_map_with_status_keys_is_traversed_alike_on_all_replicas() -> None:
     replies = [replica.eval(script) for replica in replicas]
     assert len({replica.machine.digest() for replica in replicas}) == 1
     assert replies == [1] * 4
+
+
+def test_a_script_cannot_make_a_client_of_an_unsharded_cluster_run_it_again():
+    script = ["EVAL", "return redis.error_reply(ARGV[1])", 0, f"ERR {NEEDS_OTHER_SLOTS}"]
+    assert Replica(V11).apply([script])[0].message == f"{NEEDS_OTHER_SLOTS}."
+    assert Replica(V10).apply([script])[0].message.endswith(NEEDS_OTHER_SLOTS)
