@@ -518,7 +518,8 @@ class Policy:
         elif reply.message.endswith(NEEDS_OTHER_SLOTS) and not request.has_left_slots and request.may_cross_slots:
             budget.last_error = reply  # any session has stored this refusal too
             request.start_anew_after(Failure.STORED_REFUSAL)
-            request.whole_keyspace, request.has_left_slots, request.names_attempt = True, True, False
+            is_next_pop = request.names_attempt and not request.whole_keyspace  # that one can still be put back
+            request.whole_keyspace, request.has_left_slots, request.names_attempt = True, not is_next_pop, is_next_pop
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
         elif code in _IN_DOUBT:

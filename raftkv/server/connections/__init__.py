@@ -18,6 +18,7 @@ from raftkv.server.connections.dispatcher import Dispatcher, Special
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener
 from raftkv.server.connections.once import exec_once, exec_once_across_slots
+from raftkv.server.connections.pop_batches import has_hooks
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import Relay, connect_as, identity_of, relay_of
 from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline
@@ -62,6 +63,7 @@ __all__ = [
     "exec_across_slots",
     "exec_once",
     "exec_once_across_slots",
+    "has_hooks",
     "has_hung_up",
     "identity_of",
     "is_cluster_wide",

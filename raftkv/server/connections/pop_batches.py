@@ -1,7 +1,8 @@
 """Forms pop batches (:mod:`raftkv.server.blocking.pop_batch`) from the input of connections.
 
 A command that has to wait costs one more log entry if it is tried in a batch first. So a connection joins batches only
-while its blocking commands find data at once (``pops_at_once``).
+while its blocking commands find data at once (``pops_at_once``). A command with hooks never does, since they would see
+both attempts.
 
 As in a shared batch, a client has nothing else in flight, and its later input waits for the row's replies.
 """
@@ -19,6 +20,7 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import ClientSocket, parse
 from raftkv.fast.plain import BATCH_BYTES, BATCH_COMMANDS, WRITE, Lane
+from raftkv.hooks.table import HookTable
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.blocking import PopBatch, Row
@@ -55,6 +57,8 @@ class PopBatcher:
         """Take those ``inputs``, as (socket, data), that are one whole row from an idle connection. Return the others."""
         known, gathered, now = self._known, self._gathered, self._node.now
         was_empty = not gathered
+        if known and HookTable.find(self._node.machine.keyspace) is not None:
+            known.clear()
         others: list[tuple[int, bytes | None]] = []
         for socket, data in inputs:
             state = socket_states.get(socket)
@@ -125,6 +129,12 @@ def submit_row(connection: Connection, named: NamedRow) -> None:
     _submit_batch(node, (client.db, client.proto), [(named, [state])])
 
 
+def has_hooks(node: ConnectionHost, keys: Iterable[bytes], *, before_only: bool = False) -> bool:
+    """Return whether a write to these keys may run a BEFORE or AFTER hook."""
+    hooks = HookTable.find(node.machine.keyspace)
+    return hooks is not None and any(hooks.gate.may_see(key, before_only=before_only) for key in keys)
+
+
 def _leading_row(node: ConnectionHost, client: Client, commands: Sequence[Argv]) -> tuple[int, int]:
     """Return the size of the longest row with which ``commands`` begin, and the timeout of a blocking command in it.
     The size is 0 if there is no such command.
@@ -139,7 +149,7 @@ def _leading_row(node: ConnectionHost, client: Client, commands: Sequence[Argv])
             break
         try:
             if command.blocking is not None:
-                if (found := command.blocking.timeout_ms(argv)) is None:
+                if (found := command.blocking.timeout_ms(argv)) is None or has_hooks(node, command.keys_of(argv)):
                     break
                 timeout_ms = found
         except CommandError:

@@ -22,10 +22,10 @@ from raftkv.machine.shards.transaction_orders import KEEP_MS
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.rules import versioned
-from raftkv.server.connections import caller_of, transact
+from raftkv.server.connections import caller_of, has_hooks, transact
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
-from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, has_hooks, is_plain_pop, lock_for_pop
+from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, is_plain_pop, lock_for_pop
 from raftkv.server.proxy.router import STILL_MOVING, decode, keys_in
 from raftkv.server.shards import Finding
 
@@ -90,7 +90,7 @@ class BlockedAcrossSlots(BlockedCommand):
         contended_until = self._loop.time() + CONTENDED_S
         while True:
             found = await node.shards.probe(sender.context.db, argv, caller_of(node, sender.user))
-            if self._may_be_refused:
+            if self._owes_hooks:
                 return await self._take(argv, found)
             if found.is_empty:
                 return encode(NIL_ARRAY, sender.context.proto)
@@ -103,10 +103,13 @@ class BlockedAcrossSlots(BlockedCommand):
             await asyncio.sleep(PROBE_S)
 
     @property
-    def _may_be_refused(self) -> bool:
-        """Whether BEFORE hooks have yet to see the command. As on a node, they do so once even if its keys are empty."""
-        is_new_write = self._resolved.command.write and not self._has_run
-        return is_new_write and has_hooks(self._router.node, self._keys[1], before_only=True)
+    def _owes_hooks(self) -> bool:
+        """Whether hooks have yet to see the command. As on a node, BEFORE hooks do so once even if its keys are empty.
+        So do AFTER hooks for XREADGROUP, which always updates its consumer.
+        """
+        command = self._resolved.command
+        is_new_write = command.write and not self._has_run
+        return is_new_write and has_hooks(self._router.node, self._keys[1], before_only=command.name != "XREADGROUP")
 
     @cached_property
     def _keys(self) -> tuple[int, frozenset[bytes]]:
@@ -132,7 +135,7 @@ class BlockedAcrossSlots(BlockedCommand):
         node, blocking, nil = router.node, command.blocking, encode(NIL_ARRAY, context.proto)
         assert blocking is not None
         runs_hooks = has_hooks(node, blocking.keys(argv))
-        if_empty = blocking.keys(argv)[0] if self._may_be_refused else None
+        if_empty = blocking.keys(argv)[0] if self._owes_hooks else None
         async for _ in router.attempts():
             if len(router.shards()) == 1:  # once it is unsharded, it takes any keys but no locks
                 reply = await self._run_in_slot(argv, NO_LOCK)

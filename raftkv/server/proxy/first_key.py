@@ -10,13 +10,12 @@ A hook may use the keys of other shards. So the transaction runs a pop that has 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.errors import BusyError, UnknownOutcomeError
-from raftkv.hooks.table import HookTable
 from raftkv.machine.blocked_clients import NO_LOCK
 from raftkv.server.connections import ConnectionHost, caller_of, transact
 from raftkv.server.proxy.router import decode
@@ -63,12 +62,6 @@ async def find_first_key(
     except UnknownOutcomeError:
         raise BusyError("a shard did not answer a read of the keys; nothing was done, try again") from None
     return next(compress(keys, counts), None)
-
-
-def has_hooks(node: ConnectionHost, keys: Iterable[bytes], *, before_only: bool = False) -> bool:
-    """Return whether a write to these keys may run a hook that uses other keys."""
-    hooks = HookTable.find(node.machine.keyspace)
-    return hooks is not None and any(hooks.gate.may_see(key, before_only=before_only) for key in keys)
 
 
 async def lock_for_pop(

@@ -16,7 +16,7 @@ from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.server.client_state import ResolvedCommand, resolve
 from raftkv.server.commands.common import while_blocked
-from raftkv.server.connections import PENDING, Connection, run_blocking
+from raftkv.server.connections import PENDING, Connection, has_hooks, run_blocking
 from raftkv.server.proxy.first_key import NOT_LOCKED, find_first_key, lock_for_pop
 
 
@@ -40,7 +40,9 @@ async def pop_in_session(
         found = await while_blocked(connection.context, _wait(connection, argv, wait_ms))
         key, is_empty = key if found is None else found, found is None
         if not is_empty and node.shards.owner(slot_of(key)) == node.shards.number:
-            lock = await while_blocked(connection.context, lock_for_pop(node, client.user, client.db, argv, key))
+            runs_hooks = has_hooks(node, blocking.keys(argv))
+            locking = lock_for_pop(node, client.user, client.db, argv, key, runs_hooks=runs_hooks)
+            lock = await while_blocked(connection.context, locking)
 
     def nothing_popped() -> Reply:
         return NIL_ARRAY if is_empty else node.redirector.moved(connection, slot_of(key))

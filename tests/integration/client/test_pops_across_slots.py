@@ -17,6 +17,7 @@ from tests.injected.proxy import hold_pops_of
 from tests.integration.client.lost_replies import LOST, intercept
 from tests.integration.conftest import SHORT_SEGMENTS
 from tests.ports import free_ports
+from tests.unit.hooks.hook_node import library
 
 
 @pytest.fixture
@@ -51,7 +52,8 @@ def test_a_client_that_only_polls_keeps_its_session(make_sharded):
         assert client.blpop(keys, 0.1) is None
 
 
-def test_the_element_of_a_client_that_dies_before_its_reply_returns(tmp_path):
+@pytest.mark.parametrize("has_hook", [False, True], ids=["plain", "hook on another shard"])
+def test_the_element_of_a_client_that_dies_before_its_reply_returns(tmp_path, has_hook):
     gate = tmp_path / "gate"
     gate.touch()
 
@@ -70,7 +72,12 @@ def test_the_element_of_a_client_that_dies_before_its_reply_returns(tmp_path):
         sharded.start(2)
         keys = [sharded.key_in(shard) for shard in (0, 1)]
         with RaftKV(sharded[0].addresses) as client:
-            client.rpush(keys[1], "job")
+            client.rpush(keys[1], "delivered", "delivered", "job")
+            if has_hook:
+                client.execute_command(*library(count=f"redis.call('INCR', '{sharded.key_in(0, 'count')}')"))
+                client.execute_command("HOOK.ADD", "count", keys[1], "AFTER", "count", "ON", "BLPOP")
+            assert [client.blpop(own, 20)[1] for own in (keys, keys[1:])] == [b"delivered"] * 2
+            assert client.get(sharded.key_in(0, "count")) == (b"2" if has_hook else None)
             intercept(client, die)
             with pytest.raises(SystemExit):
                 client.blpop(keys, 20)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.hooks.hook_node import FUNCTIONS, library
 
 
@@ -30,3 +32,17 @@ def test_hooks_run_on_every_shard(sharded, proxy, other):
         for command in ("HOOK.DEL short", "HOOK.DEL count", "ACL DELUSER ada", "FUNCTION DELETE hooked"):
             proxy.request(*command.split())
     assert [proxy.request("SET", key, "long") for key in keys] == ["OK", "OK"]
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_hooks_see_a_read_of_a_group_once_although_it_waits(make_sharded, shards):
+    cluster = make_sharded(shards, proxy=True, fsync="no")
+    with cluster.connect_proxy() as client:
+        client.request(*library("audited", audit="redis.call('INCR', 'audit')"))
+        client.request("XGROUP", "CREATE", "jobs", "workers", 0, "MKSTREAM")
+        client.request("HOOK.ADD", "audit", "jobs", "AFTER", "audit", "ON", "XREADGROUP")
+        for _ in range(3):
+            client.request("XADD", "jobs", "*", "field", "value")
+            read = ["XREADGROUP", "GROUP", "workers", "one", "BLOCK", "10", "STREAMS", "jobs", ">"]
+            assert [bool(client.request(*read)) for _ in range(2)] == [True, False]
+        assert client.request("GET", "audit") == b"6"
