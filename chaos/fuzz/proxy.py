@@ -37,6 +37,8 @@ HOOK_ERRORS: Final = "the shards have other hook errors"
 _DATABASES: Final = range(16)
 _MARKER_DATABASE: Final = 9
 _DURATION: Final = re.compile(rb"execution_time\r\n(\$[0-9]+\r\n|,)[-+.e0-9]+")
+_INDEX_SIZES: Final = re.compile(rb"(num_terms|_mb|bytes_per_record_avg)\r\n(\$[0-9]+\r\n|[:,])[-+.e0-9]+")
+"""FT.INFO adds up what each shard stores, also in a script."""
 _READS: Final = (b"PEXPIRETIME @".split(), b"XINFO STREAM @ FULL COUNT 0".split(), b"DUMP @".split())
 _CHANNEL: Final = b"__keyspace@"
 
@@ -60,12 +62,14 @@ def _elements(array: bytes) -> Iterator[bytes]:
 
 
 def _comparable(argv: Argv, reply: bytes) -> object:
-    """Return a reply without what is random or timed by nature."""
+    """Return a reply without what is random, timed or a measure of memory."""
     name = argv[0].upper()
     if name == b"RANDOMKEY" and reply.startswith(b"$") and not reply.startswith(b"$-"):
         return "a key"
     if name in {b"KEYS", b"TS.QUERYINDEX"} and reply.startswith((b"*", b"~")):  # in the order of a hash table
         return reply[:1], sorted(_elements(reply))
+    if b"FT.INFO" in map(bytes.upper, argv):
+        return _INDEX_SIZES.sub(b"", reply)
     return _DURATION.sub(b"", reply) if name == b"FT.HYBRID" else reply
 
 
