@@ -234,6 +234,7 @@ class StateMachine:
         """Called during the apply of an entry that raises the cluster version."""
         self.on_copies: Callable[[], None] = _noop
         """Called when the set of databases that are copies of others, such as branches, may have changed."""
+        self._published_index = 0
         self.publish: Publish | None = None
         """Delivers a script's PUBLISH to this node's subscribers only, since every node runs the script."""
         self.refused: DenialCallback | None = None
@@ -380,6 +381,7 @@ class StateMachine:
 
     def _publish(self, name: bytes, channel: bytes, message: bytes) -> None:
         if self.publish is not None:
+            self._published_index = self.index
             self.keyspace.after_commit(self.publish, name, channel, message)
 
     @property
@@ -474,7 +476,8 @@ class StateMachine:
             checksum = sum([component.checksum for component in self.components.values()])
             self.verifier.after_entry(self.index, self.blocked.checksum + checksum)
         if self.origins.local_results:
-            self.origins.finish(is_computed=context.has_run_lua or bool(keyspace.write_hash))
+            is_computed = context.has_run_lua or bool(keyspace.write_hash)
+            self.origins.finish(awaits_leader=is_computed or self._published_index == self.index)
         if self.settings.has_changed:
             self.settings.announce()
         return results

@@ -74,12 +74,13 @@ class LocalOrigin(Protocol):
         """Return copies of the requests of an answered batch if their authors matter (:mod:`raftkv.machine.authors`)."""
         ...
 
-    def applied(self, sequence: int, results: list[object], *, is_computed: bool) -> None:
+    def applied(self, sequence: int, results: list[object], *, awaits_leader: bool) -> None:
         """Receive the results of this node's forwarded batch ``sequence``, after the node has applied the batch from
         its own log.
 
         ``results`` has one item per group of commands. This is called only for a batch that :meth:`unanswered`
-        returned. ``is_computed`` says that the entry ran Lua code or made other writes that the running hash covers.
+        returned. ``awaits_leader`` says that the leader's results come first: the running hash covers the entry, as it
+        does Lua code, or the entry has published messages.
         """
         ...
 
@@ -142,7 +143,7 @@ class ForwardingSessions:
         self.last[origin] = sequence
         return None
 
-    def finish(self, *, is_computed: bool) -> None:
+    def finish(self, *, awaits_leader: bool) -> None:
         """Deliver the results of the batches that this node forwarded.
 
         Call this only after the whole log entry is applied, because a failed entry is rolled back.
@@ -150,7 +151,7 @@ class ForwardingSessions:
         if self.local_results and self.local is not None:
             done, self.local_results = self.local_results, []
             for sequence, results in done:
-                self.local.applied(sequence, results, is_computed=is_computed)
+                self.local.applied(sequence, results, awaits_leader=awaits_leader)
 
     def apply(self, _context: Context, _args: Argv) -> Reply:
         raise CommandError("forwarding sessions are changed by forwarded writes only")

@@ -32,7 +32,7 @@ from raftkv.server.faults import FaultInjector
 from raftkv.server.link_reports import LinkReports
 from raftkv.server.memory import Cursors, MemoryBudget
 from raftkv.server.plugins import PluginService
-from raftkv.server.pubsub import PubSub
+from raftkv.server.pubsub import PubSub, ShardRelay
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.shards import ShardService
 from raftkv.server.telemetry import History, Metrics, ProcessUsage, Progress, Slowlog, Statistics
@@ -125,6 +125,7 @@ class Node(Protocol):
     replicas: RedisReplicas
     """Redis replicas that replicate from this node."""
     pubsub: PubSub
+    relay: ShardRelay
     """Pub/sub subscriptions and delivery."""
     watch_service: WatchService
     """RAFT.WATCH subscriptions to key changes."""

@@ -172,7 +172,7 @@ class ServerNode:
         self.blocked_clients = group.blocking.clients
         self.acl_replicator = group.acl_replicator
         self.member_drain = group.member_drain
-        self.pubsub = group.pubsub
+        self.pubsub, self.relay = group.pubsub, group.relay
         self.tracking = group.tracking
         self.watch_service = group.watch_service
         self.past = group.past

@@ -62,7 +62,7 @@ from raftkv.server.connections.connection import PENDING, Connection, Resolution
 from raftkv.server.connections.once import exec_once
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.pop_batches import row_at, submit_row
-from raftkv.server.connections.publishing import publish_following
+from raftkv.server.connections.publishing import publish, publish_leading
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_queue import PendingPipeline
 from raftkv.server.connections.script_kill import kill_script
@@ -83,8 +83,9 @@ _SPECIAL: Final[dict[str, Special]] = {
     "RAFT.SESSION OPEN": session_open,
     SESSION_RUN: session_run,
     ONCE: exec_once,
+    "PUBLISH": publish,
 }
-"""Commands that the connection runs with a handler of its own, because they go through the Raft log."""
+"""Commands that the connection runs with a handler of its own, because they wait for the Raft log or for other nodes."""
 
 
 class Dispatcher:
@@ -220,10 +221,10 @@ class Dispatcher:
                 consumed = self._route_data(resolved, commands, at, raw)
                 if self.client.tracking is not None and consumed:
                     self._track_if_suspended(resolved)
+            elif resolved.command.name == "PUBLISH" and self.client.transaction is None:
+                consumed = publish_leading(self.connection, resolved, commands, at) or self._route_local(resolved)
             else:
                 consumed = self._route_local(resolved)
-                if consumed and resolved.command.name == "PUBLISH":
-                    consumed += publish_following(self.connection, resolved, commands, at + 1)
             if not consumed:
                 self.connection.hold(commands[at:], None if at else raw, resolved)
                 return

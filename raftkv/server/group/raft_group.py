@@ -184,6 +184,8 @@ class RaftGroup(Component):
             log,
         )
         self.catalog = CatalogService(self.shards, self.acl_replicator)
+        shard_links = ShardLinks(self.pubsub, machine.shards, self.shards, raft.me.node_id)
+        self.relay = ShardRelay(self.pubsub, machine, self.shards, shard_links, lambda: raft.is_leader, log)
         self.link_reports = LinkReports(raft, clock.monotonic)
         self.move_hold = MoveHold(clock.monotonic)
         self.shards.control.mover.may_start_move = self.move_hold.allows_moves
@@ -213,7 +215,7 @@ class RaftGroup(Component):
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
             Periodic(self._share_spare_ram),
             self.pubsub,
-            ShardLinks(self.pubsub, machine.shards, self.shards, raft.me.node_id),
+            shard_links,
             self._notifications,
             self.analytics,
             VectorIndexer(),
@@ -231,7 +233,8 @@ class RaftGroup(Component):
             component.attach(self.events)
         machine.applied_index = lambda: raft.replica.core.applied
         machine.publish = self.pubsub.publish_from_entry
-        self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
+        self.pubsub.relay = self.relay.relay
+        self._proposer.messages = self.relay
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
         raft.replica.apply_recovery.lacks_memory = self._lacks_memory

@@ -3,6 +3,9 @@
 A PUBLISH inside MULTI is delivered when a node applies the transaction. A plain PUBLISH goes straight to the other
 nodes, so it can overtake a transaction that the same client sent earlier. The plain message therefore carries the log
 index of that transaction. A receiving node holds the message until it has applied that index.
+
+In a sharded cluster, the next message may come from any shard. So the leader tells the node that index before the
+transaction gets its reply (:mod:`.relay`), and the node then holds all direct messages until it has applied it.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from itertools import count
 from typing import Final
 
 from raftkv.server.client_state import SubscriptionType
-from raftkv.server.pubsub.peers import CallLater
+from raftkv.server.pubsub.acks import CallLater
 
 HOLD_S: Final = 5.0
 """A node that cannot catch up within this time delivers the messages out of order."""
@@ -40,10 +43,15 @@ class HeldMessages:
         self._bytes = 0
         self.bytes_max = math.inf
         self._has_timer = False
+        self.index_min = 0
+        """No message is delivered before this entry is applied."""
+
+    def hold_until(self, index: int) -> None:
+        self.index_min = max(self.index_min, index)
 
     def deliver_after(self, index: int, kind: SubscriptionType, channel: bytes, message: bytes) -> None:
         """Deliver a message once the entry at ``index`` is applied."""
-        heappush(self._heap, (index, next(self._arrivals), kind, channel, message))
+        heappush(self._heap, (max(index, self.index_min), next(self._arrivals), kind, channel, message))
         self._bytes += _OVERHEAD_BYTES + len(channel) + len(message)
         self._release(self._applied())
         while self._bytes > min(HELD_BYTES_MAX, self.bytes_max):
@@ -72,7 +80,8 @@ class HeldMessages:
         self._has_timer = False
         # Release the messages whose entries are applied, since a node that catches up by snapshot skips those entries.
         # If the node is stuck, release all messages rather than wait HOLD_S for each.
-        is_stuck = self._applied() < index
+        if is_stuck := self._applied() < index:
+            self.index_min = 0
         self._release(max((item[0] for item in self._heap), default=0) if is_stuck else self._applied())
         self._start_timer()
 

@@ -13,21 +13,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 import msgspec
 
 from raftkv.errors import CommandError, ProtocolError
 from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import SubscriptionType
+from raftkv.server.pubsub.acks import ACK_TIMEOUT_S, Acks, CallLater
 from raftkv.server.pubsub.table import KINDS, SubscriptionTable
 from raftkv.server.telemetry import containment
+from raftkv.util.callbacks import ignore
 
 CHANNELS_MARK: Final = b"P"
 """The type prefix of pub/sub messages between peers, like :data:`raftkv.server.writes.CALL_MARK` for calls."""
-ACK_TIMEOUT_S: Final = 1.0
 
 
 class SubscriptionUpdate(msgspec.Struct, array_like=True, tag=0):
@@ -41,6 +41,8 @@ class SubscriptionUpdate(msgspec.Struct, array_like=True, tag=0):
     """Whether ``counts`` is the sender's full state."""
     wants_full_state: bool = False
     """Whether the sender requests the receiver's full state."""
+    after: int = 0
+    """The entry that has to be applied before any later message is delivered. Older versions ignore it."""
 
 
 class SubscriptionAck(msgspec.Struct, array_like=True, tag=1):
@@ -73,16 +75,6 @@ class Links(Protocol):
     def send_application(self, peer: str, data: bytes) -> bool: ...
 
 
-CallLater: TypeAlias = Callable[[float, Callable[[], object]], Any]
-"""Schedules a function to be called after a delay in seconds."""
-
-
-@dataclass(slots=True)
-class _PendingAck:
-    peers: set[str]
-    done: Callable[[], None]
-
-
 class PeerSubscriptions:
     """The subscriptions of the peers, and the exchange of pub/sub traffic with them."""
 
@@ -94,14 +86,15 @@ class PeerSubscriptions:
         """The subscriber counts of each peer."""
         self._outbox: dict[str, list[Item]] = {}
         """The items to send at the end of this event loop iteration."""
-        self._number = 0
-        self._waiting: dict[int, _PendingAck] = {}
+        self._acks = Acks[str](call_later)
         self.is_backed_up: Callable[[str], bool] = lambda _peer: False
         """Returns whether so much waits for a peer that its messages are dropped."""
         self.local_counts: Callable[[], list[tuple[int, bytes, int]]] = list
         """Returns this node's subscriber counts."""
         self.deliver: Callable[[SubscriptionType, bytes, bytes, int], object] = lambda *_: None
         """Delivers a message to this node's subscribers."""
+        self.hold_until: Callable[[int], None] = ignore
+        """Holds later messages until this node has applied the given entry."""
 
     # ------------------------------------------------------------ out
     def publish(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int) -> int:
@@ -122,16 +115,21 @@ class PeerSubscriptions:
         """Send this node's changed subscriber counts to the peers. ``on_acked`` is called, possibly at once, when all
         reachable peers have acknowledged the update or the wait has timed out.
         """
-        peers = [peer for peer in self._peers() if self._links.can_send(peer, CHANNELS_MARK)]
-        number = 0
-        if on_acked is not None and peers:
-            self._number = number = self._number + 1
-            self._waiting[number] = _PendingAck(set(peers), on_acked)
-            self.call_later(ACK_TIMEOUT_S, lambda: self._acknowledge(number, None))
-        for peer in peers:
-            self._send(peer, SubscriptionUpdate(counts, number))
-        if on_acked is not None and not peers:
-            on_acked()
+        self._update(self._peers(), SubscriptionUpdate(counts), on_acked)
+
+    def when_received(self, peers: Iterable[str], after: int, done: Callable[[], None]) -> None:
+        """Call ``done`` once these peers have this node's messages, and will deliver those of the log up to index
+        ``after`` before any that arrive later.
+        """
+        self._update(peers, SubscriptionUpdate([], after=after), done)
+
+    def _update(self, peers: Iterable[str], update: SubscriptionUpdate, on_acked: Callable[[], None] | None) -> None:
+        reachable = [peer for peer in peers if self._links.can_send(peer, CHANNELS_MARK)]
+        update.number = 0 if on_acked is None else self._acks.number + 1
+        for peer in reachable:
+            self._send(peer, update)
+        if on_acked is not None:
+            self._acks.expect(reachable, on_acked)
 
     def _send(self, peer: str, item: Item) -> None:
         if not self._outbox:
@@ -150,8 +148,7 @@ class PeerSubscriptions:
         """Handle a link to or from ``peer`` going up or down."""
         if not up:
             self._names.pop(peer, None)
-            for number in list(self._waiting):
-                self._acknowledge(number, peer)
+            self._acks.acknowledge(peer, self._acks.number)
         elif self._links.can_send(peer, CHANNELS_MARK):
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True, wants_full_state=True))
 
@@ -169,7 +166,7 @@ class PeerSubscriptions:
                 elif isinstance(item, SubscriptionUpdate):
                     self._apply_update(peer, item)
                 else:
-                    self._acknowledge(item.number, peer)
+                    self._acks.acknowledge(peer, item.number)
             except Exception as error:  # noqa: BLE001 -- the remaining items are for other clients
                 containment.handle("pubsub", error)
 
@@ -183,24 +180,11 @@ class PeerSubscriptions:
                     names.put(KINDS[number], name, clients)
             else:
                 names.drop(KINDS[number], name)
+        self.hold_until(update.after)
         if update.number:
             self._send(peer, SubscriptionAck(update.number))
         if update.wants_full_state:
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True))
-
-    def _acknowledge(self, number: int, peer: str | None) -> None:
-        """Record that ``peer`` has acknowledged subscription update ``number``. Run the update's callback once all
-        awaited peers have done so.
-
-        If ``peer`` is None, the wait has timed out, and the callback runs at once.
-        """
-        waiting = self._waiting.get(number)
-        if waiting is None:
-            return
-        waiting.peers.discard(peer or "")
-        if peer is None or not waiting.peers:
-            del self._waiting[number]
-            waiting.done()
 
     # ------------------------------------------------------------ subscriber counts
     def counts(self, kind: SubscriptionType) -> dict[bytes, int]:
@@ -210,6 +194,10 @@ class PeerSubscriptions:
             for name, clients in names.by_type[kind].items():
                 found[name] = found.get(name, 0) + clients
         return found
+
+    def subscribed_to(self, kind: SubscriptionType, channel: bytes) -> list[str]:
+        """Return the peers whose clients would receive a message on this channel."""
+        return [peer for peer, names in self._names.items() if any(names.matching(kind, channel))]
 
     def with_subscribers(self) -> list[str]:
         return [peer for peer, names in self._names.items() if any(names.by_type)]

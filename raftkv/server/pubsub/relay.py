@@ -2,6 +2,9 @@
 
 Each shard has one call in flight, which keeps a node's messages in order. As in Redis, delivery is at most once: the
 messages of a failed call are lost.
+
+Messages from different shards take different paths. So a request that has published gets its reply only once the nodes with
+subscribers have its messages, which no later message can then overtake.
 """
 
 from __future__ import annotations
@@ -12,9 +15,11 @@ from functools import partial
 from typing import Final
 
 from raftkv.errors import RaftKVError
-from raftkv.machine.shards.state import ShardState
+from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import CHANNEL
+from raftkv.server.pubsub.acks import Acks
 from raftkv.server.pubsub.service import PubSub
+from raftkv.server.pubsub.shard_links import ShardLinks
 from raftkv.server.shards import Method, ShardService
 from raftkv.server.telemetry import Logger
 
@@ -37,20 +42,35 @@ class ShardRelay:
     """Connects the pub/sub service of a node to those of the other shards."""
 
     def __init__(
-        self, pubsub: PubSub, state: ShardState, shards: ShardService, is_leader: Callable[[], bool], log: Logger
+        self,
+        pubsub: PubSub,
+        machine: StateMachine,
+        shards: ShardService,
+        links: ShardLinks,
+        is_leader: Callable[[], bool],
+        log: Logger,
     ) -> None:
         self._pubsub = pubsub
-        self._state = state
+        self._machine, self._state = machine, machine.shards
+        self._links = links
         self._shards = shards
         self._is_leader = is_leader
         self._log = log
         self._outboxes: dict[int, _Outbox] = {}
+        self._acks = Acks[int](pubsub.peers.call_later)
+        self._due_peers: set[str] = set()
+        self._due_shards: set[int] = set()
+        """Those that have subscribers for the messages of this turn of the event loop."""
+        self._logged_index = 0
+        self.is_due = False
+        """Whether a reply of this turn of the event loop must wait for :meth:`when_received`."""
         shards.register(PUBLISH, self._receive)
 
     def relay(self, channel: bytes, message: bytes, is_logged: bool) -> None:
         """Queue a message for the other shards. ``is_logged`` says whether a log entry has published it."""
         if self._state.number is None or (is_logged and not self._is_leader()):  # every member applies a logged message
             return
+        self._note_subscribers(channel, is_logged=is_logged)
         for shard in self._state.directory.shards:
             if shard.number == self._state.number or shard.state == "retired":
                 continue
@@ -64,19 +84,50 @@ class ShardRelay:
                 outbox.is_sending = True
                 self._pubsub.peers.call_later(0, partial(self._send, shard.number))
 
+    def _note_subscribers(self, channel: bytes, *, is_logged: bool) -> None:
+        self._due_peers.update(self._pubsub.peers.subscribed_to(CHANNEL, channel))
+        self._due_shards.update(self._links.shards_subscribed_to(channel))
+        if is_logged:
+            self._logged_index = self._machine.index
+        if not self.is_due and (self._due_peers or self._due_shards):
+            self.is_due = True
+            self._pubsub.peers.call_later(0, self._end_turn)
+
+    def _end_turn(self) -> None:
+        self._due_peers, self._due_shards, self.is_due = set(), set(), False
+
+    def when_received(self, done: Callable[[], None]) -> None:
+        """Call ``done`` once the messages of this turn of the event loop have reached all nodes with subscribers."""
+        left = 2
+
+        def received() -> None:
+            nonlocal left
+            if not (left := left - 1):
+                done()
+
+        self._acks.expect([shard for shard in self._due_shards if self._is_sending(shard)], received)
+        self._pubsub.peers.when_received(self._due_peers, self._logged_index, received)
+
+    def _is_sending(self, shard: int) -> bool:
+        return shard in self._outboxes and self._outboxes[shard].is_sending
+
     def _send(self, shard: int) -> None:
         outbox = self._outboxes[shard]
         messages, outbox.messages, outbox.size = outbox.messages, [], 0
         outbox.is_sending = bool(messages)
         if messages:
-            self._shards.call(shard, PUBLISH, messages, partial(self._sent, shard))
+            self._shards.call(shard, PUBLISH, messages, partial(self._sent, shard, self._acks.number))
 
-    def _sent(self, shard: int, _result: object, error: RaftKVError | None) -> None:
+    def _sent(self, shard: int, number: int, _result: object, error: RaftKVError | None) -> None:
+        outbox = self._outboxes[shard]
+        number = number if outbox.messages else self._acks.number
+        self._send(shard)
         if error is None:
-            self._outboxes[shard].is_losing = False
+            outbox.is_losing = False
+            self._acks.acknowledge(shard, number)
         else:
             self._report_loss(shard, error.message)
-        self._send(shard)
+            self._acks.give_up(shard)
 
     def _report_loss(self, shard: int, reason: str) -> None:
         if not self._outboxes[shard].is_losing:
@@ -84,4 +135,7 @@ class ShardRelay:
             self._log.warning("published messages are not reaching a shard", shard=shard, reason=reason)
 
     def _receive(self, messages: list[tuple[bytes, bytes]], done: Callable[[int, RaftKVError | None], None]) -> None:
-        done(sum(self._pubsub.publish_in_shard(CHANNEL, channel, message) for channel, message in messages), None)
+        pubsub = self._pubsub
+        receivers = sum(pubsub.publish_in_shard(CHANNEL, channel, message) for channel, message in messages)
+        peers = {peer for channel in dict(messages) for peer in pubsub.peers.subscribed_to(CHANNEL, channel)}
+        pubsub.peers.when_received(peers, 0, partial(done, receivers, None))

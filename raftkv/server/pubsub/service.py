@@ -46,6 +46,7 @@ class PubSub(Component):
         self._is_live = is_live
         self.peers = peers
         peers.local_counts, peers.deliver = self._local_counts, self._deliver_after
+        peers.hold_until = self._held.hold_until
         self._subscribers: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
         """The subscribers, by name and client id."""
         self._proxies: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
@@ -246,7 +247,7 @@ class PubSub(Component):
         return sum(map(len, self._subscribers.matching(kind, channel)))
 
     def _deliver_after(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int) -> int:
-        if not after:
+        if not (after or self._held.index_min):
             return self.deliver(kind, channel, message)
         self._held.deliver_after(after, kind, channel, message)
         return self._local_receivers(kind, channel)

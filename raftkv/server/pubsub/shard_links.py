@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.state import ShardState
+from raftkv.server.client_state import CHANNEL
 from raftkv.server.pubsub.peers import PeerSubscriptions
 from raftkv.server.pubsub.service import PubSub
 from raftkv.server.runtime import Component
@@ -52,6 +53,9 @@ class ShardLinks(Component):
         own = self._state.number
         others = () if own is None else (item.number for item in self._state.directory.live_shards)
         return {f"{at}/{item.node_id}": item for at in others if at != own for item in self._shards.targets(at)}
+
+    def shards_subscribed_to(self, channel: bytes) -> list[int]:
+        return [int(peer.partition("/")[0]) for peer in self._counts.subscribed_to(CHANNEL, channel)]
 
     def can_send(self, peer: str, _mark: bytes) -> bool:
         return peer not in self._failed

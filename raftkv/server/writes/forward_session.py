@@ -6,7 +6,8 @@ to the leader breaks, and after a rejection. Replies come from the leader, or fr
 whichever is first. A client therefore gets its reply even if the leader fails after committing the batch.
 
 The results of scripts wait for the leader while it can still answer. If the two differ, repair keeps the leader's
-(:mod:`raftkv.consensus.repair.running_hash`), so those are what clients must get.
+(:mod:`raftkv.consensus.repair.running_hash`), so those are what clients must get. So do the results of an entry with pub/sub
+messages, which the leader may have yet to pass to other shards.
 
 A batch fails with an unknown outcome only at its deadline, or when this node has halted and lost the leader.
 """
@@ -242,12 +243,12 @@ class ForwardSession:
     def stand_ins(self, sequence: int) -> list[list[PendingRequest]] | None:
         return self._stand_ins.pop(sequence, None)
 
-    def applied(self, sequence: int, results: list[object], *, is_computed: bool) -> None:
+    def applied(self, sequence: int, results: list[object], *, awaits_leader: bool) -> None:
         self._stand_ins.pop(sequence, None)
         batch = self.pending[sequence]
         batch.results = results
         # A leader answers only the copy that it has applied first.
-        if not (is_computed and batch.attempts == 1 and self._route[0]) or batch.needs_own_results:
+        if not (awaits_leader and batch.attempts == 1 and self._route[0]) or batch.needs_own_results:
             self._release(batch)
 
     def _release(self, batch: _Batch) -> None:

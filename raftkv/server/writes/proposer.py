@@ -58,6 +58,14 @@ class Governor(Protocol):
         ...
 
 
+class SentMessages(Protocol):
+    """The pub/sub messages that entries have published, as far as their replies must wait for them."""
+
+    is_due: bool
+
+    def when_received(self, done: Callable[[], None]) -> None: ...
+
+
 class Proposer:
     """Queues write requests and proposes them in batches.
 
@@ -107,6 +115,7 @@ class Proposer:
         self._gathering: list[Callable[[], None]] = []
         """The callbacks of :meth:`before_entry`."""
         self.governor: Governor | None = None
+        self.messages: SentMessages | None = None
         self.versions = versions
         """Decides the cluster version of new entries. If None, entries carry the latest version and no request is
         refused as too new.
@@ -275,10 +284,10 @@ class Proposer:
         self._in_flight -= 1
         self._in_flight_bytes -= len(entry)
         if error is None:
-            complete_entry(owners, results)
-            for requests in owners:
-                if requests and requests[0].group is None:
-                    self._account.record_requests(requests, started)
+            if self.messages is not None and self.messages.is_due:
+                self.messages.when_received(partial(self._complete, owners, results, started))
+            else:
+                self._complete(owners, results, started)
         else:
             requests = [request for group in owners for request in group]
             if error.definite and error.code == "CLUSTERDOWN":
@@ -289,6 +298,12 @@ class Proposer:
                 for request in requests:
                     request.fail(error)
         self._schedule_rest()
+
+    def _complete(self, owners: list[list[PendingRequest]], results: Any, started: float) -> None:
+        complete_entry(owners, results)
+        for requests in owners:
+            if requests and requests[0].group is None:
+                self._account.record_requests(requests, started)
 
     def take_back(self) -> list[PendingRequest]:
         """Remove and return all requests not yet proposed, because this node is no longer the leader."""

@@ -19,7 +19,8 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client
 from raftkv.server.pubsub import CHANNELS_MARK, PeerSubscriptions, PubSub, ordering
-from raftkv.server.pubsub.peers import ACK_TIMEOUT_S, Published, SubscriptionUpdate
+from raftkv.server.pubsub.acks import ACK_TIMEOUT_S
+from raftkv.server.pubsub.peers import Published, SubscriptionUpdate
 from raftkv.versions import V3, V4
 
 
@@ -370,3 +371,34 @@ def test_messages_do_not_pile_up_for_a_stalled_peer():
     net.nodes["a"].pubsub.publish(CHANNEL, b"c", b"m")
     net.settle()
     assert [len(listener.received) for listener in listeners] == [0, 1]
+
+
+def test_a_peer_holds_later_messages_until_it_has_applied_the_announced_entry():
+    net, received = Net("a", "b"), []
+    leader, follower = net.nodes["a"], net.nodes["b"]
+    (listener := follower.connect()).listen(CHANNEL, b"c")
+    leader.pubsub.peers.when_received(["b"], 1, lambda: received.append(True))
+    assert not received
+    net.settle()
+    assert received
+    follower.pubsub.publish_in_shard(CHANNEL, b"c", b"from another shard")
+    follower.apply(b"logged")
+    net.settle()
+    assert [message[2] for message in listener.received] == [b"logged", b"from another shard"]
+
+
+def test_a_silent_peer_is_awaited_again_only_once_it_has_answered():
+    net, received = Net("a", "b"), []
+
+    def ask():
+        net.nodes["a"].pubsub.peers.when_received(["b"], 0, lambda: received.append(net.now))
+
+    net.silent.add("b")
+    ask()
+    net.settle(ACK_TIMEOUT_S)
+    ask()
+    assert received == [ACK_TIMEOUT_S] * 2
+    net.silent.clear()
+    net.settle()
+    ask()
+    assert len(received) == 2
