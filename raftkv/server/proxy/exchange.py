@@ -220,7 +220,9 @@ class Exchange(Delivery):
                 self._needs_session = False
             case Next.START_ANEW:
                 self._discard_session()
-                self._retry_or_end(error)
+                self._retry_or_end(
+                    BusyError(f"the proxy's session on shard {self._shard} expired; the command did not run")
+                )
             case Next.GIVE_UP:
                 self._end(b"", self._lost("its session has expired"))
 
