@@ -30,6 +30,9 @@ From cluster version 11, a command with a ``lock`` does not wait. It is what rem
 (:mod:`raftkv.server.proxy.first_key`). It ends the transaction of that name, and gets nil if that has already ended. If
 the pop has hooks, that transaction has run it already, and the lock holds its decision and its reply.
 
+Also from cluster version 11, a pop whose key a transaction has locked runs as soon as that lock ends, before the next can be
+taken. If it times out first, it is refused like any other command.
+
 Every replica keeps a reply until its origin confirms the delivery. Under ``maxmemory``, an origin with too many bytes of
 those has its commands *delayed*: instead of running or being served, they leave the queues. Unless they time out, they
 run, oldest first, as the origin confirms. The limit is per origin, so that an unreachable node delays only its own clients.
@@ -55,7 +58,7 @@ from __future__ import annotations
 import heapq
 import sys
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter
@@ -98,6 +101,8 @@ QUEUE_BYTES, ARGUMENT_BYTES = 650, 250
 SHORT_COMMAND_BYTES: Final = 16 * 1024
 """A longer command waits only if all such commands, and the queues of all awaited keys, fit into its memory budget."""
 DELAYED: Final = -1
+AT_LOCK, AT_LOCK_ONCE = -2, -3
+"""The states of a pop that waits for a lock. The second gets nil if it then finds nothing."""
 FROM_REPLY: Final = b"FROM-REPLY"
 NO_LOCK: Final = b"-"
 """The lock of a pop that needs none, because its key is its client's first."""
@@ -149,7 +154,7 @@ class BlockedCommand:
     reply: tuple[bytes, bytes] | None = None
     """The reply in RESP2 and RESP3, or None while the command is blocked. For a batch, its packed outcome and nothing."""
     reply_index: int = 0
-    """The index of the entry that gave this attempt its reply. Until then 0, or DELAYED."""
+    """The index of the entry that gave this attempt its reply. Until then 0, or why it is in no queue."""
     undo: list[Argv] = field(default_factory=list)
     """The commands that put back the elements that this command took. The first argument of each is its only key.
     To save a copy of large elements, it can instead be one item: FROM_REPLY and the command that ran.
@@ -295,6 +300,8 @@ class BlockedClients:
         self.unconfirmed_bytes: dict[bytes, int] = {}
         self._delayed: dict[bytes, list[tuple[tuple[int, int], int]]] = {}
         """For each origin, a heap of its delayed commands as (since, client). It may hold stale items."""
+        self.at_locks: dict[tuple[int, int], BlockedCommand] = {}
+        """The pops that wait for a lock, by ``since``."""
         runner.serve_blocked, runner.disown_pop = None, self._disown
 
     def __len__(self) -> int:
@@ -308,6 +315,8 @@ class BlockedClients:
         For a request to block or a batch, return the index of the log entry. Otherwise return the number of clients affected.
         """
         result = self._apply(context, commands, ordinal)
+        if self.at_locks and commands[0][0] == ASK and lock_of(commands[0][2:]) not in {None, NO_LOCK}:
+            self.run_unlocked(context)
         if self._delayed:
             self._run_delayed(context)
         return result
@@ -353,7 +362,7 @@ class BlockedClients:
             self._confirm(context, known)  # its client has moved on
         run, lock = _run_of(args), lock_of(args)
         guard = self._runner.guard
-        may_pop = lock == NO_LOCK or (lock is not None and guard is not None and guard.hand_over(context, lock))
+        may_pop = lock is not None and lock != NO_LOCK and guard is not None and guard.hand_over(context, lock)
         resolve = _blocking(argv).resolve
         if resolve is not None:
             argv = resolve(context, argv)
@@ -361,17 +370,36 @@ class BlockedClients:
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
         if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
-            has_room = not self.unconfirmed_bytes or self.room(origin) > 0
-            if lock is not None:
-                reply = self._run_for(context, blocked, argv) if may_pop and has_room else NIL_ARRAY
-                if guard is not None and has_room and lock.startswith(DECIDES):
-                    reply = guard.decide_pop(context, lock)
-                self._complete(blocked, reply, None if reply is NIL_ARRAY else argv)
-            elif not has_room and self._has_any_key(blocked):
-                self._set_delayed(blocked, is_delayed=True)
+            if lock is not None and lock != NO_LOCK:
+                self._run_once(context, blocked, lock, may_pop=may_pop)
             else:
-                self._run_or_enqueue(context, blocked)
+                self._start(context, blocked, may_wait=lock is None)
         self.serve(context)
+
+    def _has_room(self, blocked: BlockedCommand) -> bool:
+        return not self.unconfirmed_bytes or self.room(blocked.origin) > 0
+
+    def _start(self, context: Context, blocked: BlockedCommand, *, may_wait: bool) -> None:
+        if context.keyspace.locked_slots and self._waits_for_lock(context, blocked):
+            self._set_state(blocked, AT_LOCK if may_wait else AT_LOCK_ONCE)
+        elif not may_wait:
+            self._run_once(context, blocked, NO_LOCK, may_pop=True)
+        elif not self._has_room(blocked) and self._has_any_key(blocked):
+            self._set_state(blocked, DELAYED)
+        else:
+            self._run_or_enqueue(context, blocked)
+
+    @versioned
+    def _waits_for_lock(self, context: Context, blocked: BlockedCommand) -> bool:
+        guard, is_pop = self._runner.guard, _blocking(blocked.argv).value_type != "stream"
+        return is_pop and guard is not None and guard.is_locked(context, blocked.database, blocked.argv)
+
+    def _run_once(self, context: Context, blocked: BlockedCommand, lock: bytes, *, may_pop: bool) -> None:
+        argv, guard, has_room = blocked.argv, self._runner.guard, self._has_room(blocked)
+        reply = self._run_for(context, blocked, argv) if may_pop and has_room else NIL_ARRAY
+        if guard is not None and has_room and lock.startswith(DECIDES):
+            reply = guard.decide_pop(context, lock)
+        self._complete(blocked, reply, None if reply is NIL_ARRAY else argv)
 
     def _run_or_enqueue(self, context: Context, blocked: BlockedCommand) -> None:
         argv = blocked.argv
@@ -585,7 +613,7 @@ class BlockedClients:
             return False
         if self.unconfirmed_bytes and all(self.room(attempt.origin) <= 0 for attempt in self._attempts_of(blocked)):
             self._dequeue(blocked)
-            self._set_delayed(blocked, is_delayed=True)
+            self._set_state(blocked, DELAYED)
             return True
         reply = self._run_for(context, blocked, argv)
         if reply is None or reply is NIL_ARRAY:
@@ -674,9 +702,11 @@ class BlockedClients:
                 self._complete(blocked, self._timeout_reply(blocked))
 
     def _timeout_reply(self, blocked: BlockedCommand) -> Reply:
-        """Nil would claim that the keys of a delayed command are empty. TRYAGAIN would make clients repeat their session
+        """Nil would claim that the keys of a command in no queue are empty. TRYAGAIN would make clients repeat their session
         request, only to get the stored error again.
         """
+        if blocked.reply_index <= AT_LOCK:
+            return SlotError(self._keyspace.placement[blocked.database](max(_keys_of(blocked))))
         if blocked.reply_index != DELAYED or not self._has_any_key(blocked):
             return NIL_ARRAY
         return LimitError(
@@ -707,30 +737,45 @@ class BlockedClients:
         """Return whether an origin should confirm its counted replies at once."""
         return origin in self._delayed or 0 < self.origin_bytes_max < 2 * self.unconfirmed_bytes.get(origin, 0)
 
-    def _set_delayed(self, blocked: BlockedCommand, *, is_delayed: bool) -> None:
+    def _set_state(self, blocked: BlockedCommand, state: int) -> None:
+        """Take a command out of the queues for a reason such as DELAYED, or with 0 make it ready to run."""
+        self.at_locks.pop(blocked.since, None)
         for attempt in self._attempts_of(blocked):
             self._count(attempt, -1)
-            attempt.reply_index = DELAYED if is_delayed else 0
+            attempt.reply_index = state
             self._count(attempt, 1)
-        if is_delayed:
+        if state:
             self._enqueue(blocked)
 
     def _run_delayed(self, context: Context) -> None:
         """Run the delayed commands of the origins that have room."""
-        before, has_run = context.db_index, False
-        rejoined: set[tuple[int, bytes]] = set()
+        self._restart(context, self._take_delayed())
+
+    def _take_delayed(self) -> Iterator[BlockedCommand]:
         for origin, heap in sorted(self._delayed.items()):
             while heap and self.room(origin) > 0:
                 since, client = heapq.heappop(heap)
                 blocked = self.by_origin.get(origin, {}).get(client)
                 if blocked is not None and blocked.since == since and blocked.reply_index == DELAYED:
-                    self._set_delayed(blocked, is_delayed=False)
-                    context.db_index, has_run = blocked.database, True
-                    self._run_or_enqueue(context, blocked)
-                    if blocked.reply is None:
-                        rejoined.update((blocked.database, key) for key in _keys_of(blocked))
+                    yield blocked
             if not heap:
                 del self._delayed[origin]
+
+    def run_unlocked(self, context: Context) -> None:
+        """Run the pops whose locks have ended, oldest first. Call this after whatever may end a lock."""
+        waiting = (self.at_locks[since] for since in sorted(self.at_locks))
+        self._restart(context, (blocked for blocked in waiting if not self._waits_for_lock(context, blocked)))
+
+    def _restart(self, context: Context, commands: Iterable[BlockedCommand]) -> None:
+        before, has_run = context.db_index, False
+        rejoined: set[tuple[int, bytes]] = set()
+        for blocked in commands:
+            may_wait = blocked.reply_index != AT_LOCK_ONCE
+            self._set_state(blocked, 0)
+            context.db_index, has_run = blocked.database, True
+            self._start(context, blocked, may_wait=may_wait)
+            if blocked.reply is None:
+                rejoined.update((blocked.database, key) for key in _queued_keys(blocked))
         for db_key in rejoined:  # they keep their places
             self._queues[db_key] = OrderedDict(sorted(self._queues[db_key].items()))
         context.db_index = before
@@ -826,6 +871,8 @@ class BlockedClients:
         """Let ``blocked`` stand for its session request at the queue positions that another attempt has held."""
         for key in _queued_keys(blocked):
             self._queues[blocked.database, key][blocked.since] = blocked
+        if blocked.reply_index <= AT_LOCK:
+            self.at_locks[blocked.since] = blocked
         if blocked.deadline_ms:
             self._timed[blocked.since] = blocked
 
@@ -838,11 +885,14 @@ class BlockedClients:
             queue[blocked.since] = blocked
             if _blocking(blocked.argv).unblock_error is not None:
                 self._fail_on_delete.add((blocked.database, key))
+        if blocked.reply_index <= AT_LOCK:
+            self.at_locks[blocked.since] = blocked
         if blocked.deadline_ms:
             self._timed[blocked.since] = blocked
             heapq.heappush(self._deadlines, (blocked.deadline_ms, blocked.since))
 
     def _dequeue(self, blocked: BlockedCommand) -> None:
+        self.at_locks.pop(blocked.since, None)
         for key in _keys_of(blocked):
             queue = self._queues.get((blocked.database, key))
             if queue is not None and queue.pop(blocked.since, None) is not None and not queue:
@@ -952,8 +1002,8 @@ def _keys_of(blocked: BlockedCommand) -> Iterable[bytes]:
 
 
 def _queued_keys(blocked: BlockedCommand) -> Iterable[bytes]:
-    """A delayed command is in no queue, and only keeps its timeout."""
-    return () if blocked.reply_index == DELAYED else _keys_of(blocked)
+    """A command that is delayed or waits for a lock is in no queue, and only keeps its timeout."""
+    return () if blocked.reply_index < 0 else _keys_of(blocked)
 
 
 # ---------------------------------------------------------------- groups

@@ -629,9 +629,12 @@ class StateMachine:
 
     def _apply_order(self, context: Context, commands: list[Argv]) -> Reply:
         try:
-            return target_component(self.components, commands).apply(context, commands[0][1:])
+            reply: Reply = target_component(self.components, commands).apply(context, commands[0][1:])
         except CommandError as error:
-            return error.with_traceback(None)
+            reply = error.with_traceback(None)
+        if self.blocked.at_locks:
+            self.blocked.run_unlocked(context)
+        return reply
 
     def _watch(self, context: Context, keys: Argv) -> GroupResult:
         if self.runner.guard is not None:

@@ -115,6 +115,10 @@ class SlotGuard:
             slots += map(slot_of, argv[1:2]) if argv[0] in self._single_key else _checked_slots(context, argv)
         self._check_slots(context, slots, commands, keys)
 
+    def is_locked(self, context: Context, database: int, argv: Argv) -> bool:
+        """Return whether a lock is in the way of a command."""
+        return self._locks.refuses(context.keyspace, claim_of(context.keyspace, database, (argv,), context.version))
+
     def check_keys(self, context: Context, keys: Sequence[bytes]) -> None:
         """Check that the keys share a slot, and that this shard serves it."""
         self._check_slots(context, [*map(context.keyspace.placement[context.db_index], keys)])

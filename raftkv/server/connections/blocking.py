@@ -75,7 +75,7 @@ def run_blocking(
                 take_turn = None if turns is None else partial(turns.take, resender=client.address)
                 deadline = node.redirector.deadline()
                 if timeout_ms:
-                    give_up_at = min(give_up_at, deadline + timeout_ms / 1000)
+                    give_up_at = min(give_up_at, deadline + timeout_ms / 1000 - (node.clock.monotonic() - started))
                     deadline = min(deadline, give_up_at)
                 node.redirector.resolve(connection, (slot,), deadline, partial(decided, slot), [argv], (), take_turn)
                 return True

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.errors import CommandError
 from raftkv.machine.batch import OPEN, PLAIN, TICK, TXN, WATCH, Group, SessionRequest, WatchedKey, encode_group, header
-from raftkv.machine.blocked_clients import ASK, LEAVE, WAITING
+from raftkv.machine.blocked_clients import ASK, LEAVE, NO_LOCK, WAITING
 from raftkv.machine.components import control_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import MEMORY, ceiling_group
@@ -375,3 +375,46 @@ def test_the_effects_of_a_script_on_a_time_series_need_only_the_locks_of_its_fir
     assert shard.run("INCR {t}b") == [1]
     assert is_refused(shard.read("TS.GET {t}series"))
     assert shard.order(Commit(attempt(2))).replies == [b":5\r\n"]
+
+
+def ask(shard, client, line, timeout_ms=0, lock=()):
+    head = [ASK, b"n1/a", b"%d" % client, b"1", b"%d" % timeout_ms, *lock]
+    shard.apply(Group(WAITING, 0, 2, encode_commands([head, *words(line)])))
+
+
+def pop_replies(shard):
+    return [item.reply and item.reply[0] for _, item in sorted(shard.machine.blocked.by_origin[b"n1/a"].items())]
+
+
+@pytest.mark.parametrize("ending", [Commit, Abort])
+def test_pops_of_a_locked_key_run_in_order_as_soon_as_the_lock_ends(shard, ending):
+    shard.version = LATEST
+    shard.run("RPUSH q 1")
+    shard.prepare(1, "RPUSH q 2")
+    shard.prepare(2, "SET other 1")
+    for client, lock in enumerate([(), [NO_LOCK], [NO_LOCK], ()]):
+        ask(shard, client, "BLPOP q 0", lock=lock)
+    shard.order(Commit(attempt(2)))
+    assert pop_replies(shard) == [None] * 4
+    shard.order(ending(attempt(1)))
+    first, second, third = (b"*2\r\n$1\r\nq\r\n$1\r\n%d\r\n" % number for number in (1, 2, 3))
+    assert pop_replies(shard) == [first, second if ending is Commit else b"*-1\r\n", b"*-1\r\n", None]
+    shard.run("RPUSH q 3")
+    assert pop_replies(shard)[3] == third
+
+
+def test_a_pop_that_times_out_at_a_lock_is_refused_because_its_key_may_have_data(shard):
+    shard.version = LATEST
+    shard.run("RPUSH q 1")
+    shard.prepare(1, "RPUSH q 2")
+    ask(shard, 1, "BLPOP q 0.1", 100)
+    shard.tick(101)
+    assert pop_replies(shard) == [b"-WRONGSHARD %d\r\n" % key_slot(b"q")]
+    shard.order(Commit(attempt(1)))
+    assert shard.run("LLEN q") == [2]
+
+
+def test_a_lock_refuses_a_pop_of_cluster_version_10(shard):
+    shard.prepare(1, "RPUSH q 2")
+    ask(shard, 1, "BLPOP q 0")
+    assert pop_replies(shard) == [b"-WRONGSHARD %d\r\n" % key_slot(b"q")]
