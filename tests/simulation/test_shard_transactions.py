@@ -41,6 +41,13 @@ IN_CI = {
     ("lease", "flush"),
     ("lease in two rounds", "expire"),
     ("large value", "snapshot"),
+    ("group", "kill decider"),
+    ("group", "audit"),
+    ("group", "move participant"),
+    ("reads without locks", "sweep"),
+    ("reads without locks", "rival"),
+    ("reads without locks", "move decider"),
+    ("reads without locks", "kill participant"),
 }
 REPLICATED = ("two shards", "two rounds", "session")
 """The kinds that the soak also runs on shards of three nodes. In CI, ``test_shards.py`` runs transactions on those."""
@@ -70,6 +77,9 @@ BUGS = {
     "retry-decision": ("once", "late", "not serializable"),
     "retry-reply": ("session", "late", "not serializable"),
     "retry-error": ("session with watch", "late", "not serializable"),
+    "group-order": ("group", "read", "reply"),
+    "read-changed": ("reads without locks", "sweep", "not serializable"),
+    "read-locked": ("group", "audit", "not serializable"),
     "recover-locks": ("two shards", "kill coordinator", "left behind"),
     "recover-decision": ("two shards", "kill coordinator", "left behind"),
 }
@@ -89,6 +99,9 @@ def _cases():
 @pytest.mark.parametrize(("kind", "interruption", "nodes"), [*_cases()])
 def test_a_transaction_survives_an_interruption_at_every_step(kind, interruption, nodes):
     result = passing(plan_of(kind, interruption, nodes))
+    if kind == "reads without locks":  # it logs nothing, and only a message that is sent can be delayed
+        assert len(result.done) >= len(KINDS[kind].shards)
+        return
     assert len(result.done) >= 3 * len(KINDS[kind].shards)
     ending = "parts_aborted" if kind == "reads" else "decided"
     assert any(name.startswith(ending) for name in result.guards)

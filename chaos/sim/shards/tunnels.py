@@ -23,7 +23,7 @@ from chaos.sim.profiles import Profile
 from raftkv.consensus.transport.tunnels import CONNECTION_REFUSED, TunnelTarget
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.shards.transaction_orders import Decide
-from raftkv.server.shards import SUBMIT
+from raftkv.server.shards import SUBMIT, optimistic_reads
 
 LOSS: Final = (0.0, 0.0, 0.005, 0.02)
 DUPLICATES: Final = (0.1, 0.5)
@@ -56,9 +56,9 @@ def _ignore_step(_member: Node, _event: str, /, *, can_wait: bool) -> float:  # 
 
 
 def _order_in(request: bytes) -> str:
-    """Return the name of the order about a transaction that a request carries, if any."""
+    """Return the name of the order about a transaction, or the read, that a request carries, if any."""
     method, _, body, *_ = msgspec.msgpack.decode(request)
-    return body[0][0] if method == SUBMIT.name else ""
+    return body[0][0] if method == SUBMIT.name else "Read" if method == optimistic_reads.READ.name else ""
 
 
 class Tunnels:

@@ -7,6 +7,7 @@ from raftkv.server.connections.across_slots import (
     exec_across_slots,
     spans_slots,
     transact,
+    transaction_of,
     watch_across_slots,
 )
 from raftkv.server.connections.admission import admit, allows_fast_path, authorize, ends_transaction, is_cluster_wide
@@ -74,5 +75,6 @@ __all__ = [
     "run_blocking",
     "spans_slots",
     "transact",
+    "transaction_of",
     "watch_across_slots",
 ]

@@ -71,21 +71,28 @@ def transact(
 ) -> asyncio.Future[bytes]:
     """Run authorized commands atomically, and return the encoded reply. A disconnect does not interrupt them."""
     return node.shards.transact(
-        Transaction(
-            database,
-            [*map(mark_proxied, commands)],
-            3 if proto == 3 else 2,
-            is_multi,
-            watches,
-            session,
-            once,
-            caller_of(node, user),
-            node.settings.request_timeout_ms / 1000,
-            outcome_timeout_s,
-            node.settings.script_time_limit_s,
-            has_left_slots,
-            pop,
+        transaction_of(node, user, database, proto)._replace(
+            commands=[*map(mark_proxied, commands)],
+            is_multi=is_multi,
+            watches=watches,
+            session=session,
+            once=once,
+            outcome_timeout_s=outcome_timeout_s,
+            has_left_slots=has_left_slots,
+            pop=pop,
         )
+    )
+
+
+def transaction_of(node: ConnectionHost, user: str, database: int, proto: int) -> Transaction:
+    """Return a user's transaction, still without commands."""
+    return Transaction(
+        database,
+        [],
+        3 if proto == 3 else 2,
+        caller=caller_of(node, user),
+        timeout_s=node.settings.request_timeout_ms / 1000,
+        script_limit_s=node.settings.script_time_limit_s,
     )
 
 

@@ -39,10 +39,9 @@ from raftkv.server.proxy.in_order import (
     complete_with,
     is_refused,
     keeps_order,
-    run_parsed,
     stretches_in,
 )
-from raftkv.server.proxy.joined import join
+from raftkv.server.proxy.joined import Joiner
 from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply
 from raftkv.server.proxy.stretches import Wave, Waves
 from raftkv.server.proxy.upstream import TOO_LARGE
@@ -130,9 +129,10 @@ class Scatter:
             return False
         router, sender = self._router, self._sender.but(consistency=LINEARIZABLE)  # reads must see the earlier writes
         waves = Waves(router, sender, partial(self._start_another, sender), self._done, writes=self._writes)
+        joiner = Joiner(router, sender, self._done, writes=self._writes)
         for row, own in zip(request.split(), stretches, strict=True):
             if len(own) > STRETCHES_MAX:
-                join(router, sender, row, self._done, writes=self._writes)
+                joiner.add_pipeline(row)
             else:
                 waves.add(row, own)
         waves.start()
@@ -146,14 +146,14 @@ class Scatter:
         that must be copied first.
         """
         router, request, plain = self._router, self._request, []
-        if not request.is_shared:
-            self._finish_later(request, run_parsed(router, self._sender, request.commands, request.client))
-            return
+        joiner = Joiner(router, self._sender, self._done, writes=self._writes)
         for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
-            if self._split(raw, size) and router.scripts.are_shared(raw):
+            if not self._split(raw or encode_commands(row.commands), size):
+                joiner.add(row)
+            elif request.is_shared and router.scripts.are_shared(raw):
                 plain.append(at)
             else:
-                self._finish_later(row, run_parsed(router, self._sender, row.commands, row.client))
+                joiner.run_separately(row)
         if plain:  # they keep the benefit of their batch
             self._start_another(self._sender, cast("SharedBatch | Wave", request).select(plain), self._done)
 

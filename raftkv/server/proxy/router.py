@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
@@ -55,8 +55,6 @@ class Router:
         self.sessions = Sessions(node, self._do_upkeep, self.spawn)
         self.owners = array("H")
         """The presumed owner of each slot. It is empty until the cluster is sharded."""
-        self.joined: dict[Hashable, deque[Any]] = {}
-        """The pipelines that wait for a transaction (:mod:`raftkv.server.proxy.joined`)."""
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:

@@ -36,13 +36,14 @@ from raftkv.server.shards.rpc import is_unsupported
 from raftkv.server.shards.service import Shards, ShardService
 from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
-from raftkv.server.shards.transactions import reads
+from raftkv.server.shards.transactions import groups, optimistic_reads, reads
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.messages import SUBMIT
 from raftkv.server.shards.transactions.probes import Finding
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS, Recovery
 from raftkv.server.shards.transactions.request import Caller, Pop, Transaction, Watch
+from raftkv.server.shards.transactions.single_keys import WORDS_PER_KEY
 from raftkv.server.shards.transactions.values import SMALL_BYTES_MAX
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
@@ -54,6 +55,7 @@ __all__ = [
     "SERVICE",
     "SMALL_BYTES_MAX",
     "SUBMIT",
+    "WORDS_PER_KEY",
     "Add",
     "Caller",
     "Cancel",
@@ -87,6 +89,8 @@ __all__ = [
     "Unplace",
     "Watch",
     "gather",
+    "groups",
     "is_unsupported",
+    "optimistic_reads",
     "reads",
 ]

@@ -35,7 +35,9 @@ from raftkv.server.shards.status import cluster_status
 from raftkv.server.shards.tasks import Done, Steps, Task
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.groups import Groups
 from raftkv.server.shards.transactions.loss_check import LossCheck
+from raftkv.server.shards.transactions.optimistic_reads import OptimisticReader, ReadValidator
 from raftkv.server.shards.transactions.participant import Participant
 from raftkv.server.shards.transactions.probes import EmptyKeys, Prober
 from raftkv.server.shards.transactions.readiness import Readiness
@@ -70,6 +72,8 @@ class ShardControl:
         self.participant = Participant(replica, rpc, self.recovery.is_in_doubt)
         self.turns = Turns(replica, rpc, self.participant.queue)
         self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
+        self.groups = Groups(replica, view, self.transactions, OptimisticReader(replica, view, rpc))
+        self.read_validator = ReadValidator(replica, rpc, self.participant)
         self.waiters = Waiters(replica, view, rpc)
         self.readiness = Readiness(replica, rpc)
         self.prober = Prober(replica, view, rpc)

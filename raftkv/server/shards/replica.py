@@ -103,6 +103,8 @@ class Replica:
     """Returns how much more data fits under ``maxmemory``, or None if there is no limit or room can be made."""
     memory: Callable[[], Memory] = Memory
     transfer_leadership: TransferLeadership = _no_transfer
+    round_trip_s: Callable[[], float] = lambda: 0.0
+    """Returns the network's round-trip time to a majority of this shard."""
     run_blocking: Callable[[Callable[[], object], Done], None] = _run_here
     """Runs a function that waits for the disk, without holding up other work."""
 

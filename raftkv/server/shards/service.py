@@ -134,7 +134,7 @@ class Shards:
 
     def transact(self, transaction: Transaction) -> asyncio.Future[bytes]:
         """Run a transaction with keys in any slots, and return its encoded reply. Cancelling does not stop it."""
-        return self.spawn(self.control.transactions.run(transaction))
+        return self.spawn(self.control.groups.run(transaction))
 
     def watch(self, database: int, keys: Sequence[bytes], caller: Caller | None = None) -> asyncio.Future[list[Watch]]:
         """Register keys in any slots for a later transaction."""
@@ -228,6 +228,7 @@ class ShardService(Shards, Component):
                 free_bytes=free_bytes,
                 memory=memory,
                 transfer_leadership=raft.transfer_leadership,
+                round_trip_s=lambda: raft.replica.core.quorum_round_trip_s,
                 run_blocking=self._run_blocking,
             )
         )

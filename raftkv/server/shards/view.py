@@ -6,6 +6,7 @@ before it has taken the slot. Changes are numbered, so that a node can pass on o
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
@@ -16,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.routing.slots import owner_table
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Cursor, DirectoryChange, Poll, ShardReport, ShardStatus, Update
@@ -54,6 +56,7 @@ class ClusterView:
         self._statuses: dict[int, ShardStatus] = {}
         self._hints = SlotMap()
         self._ranges: list[SlotRange] | None = None
+        self._owners: tuple[object, array[int]] = None, array("H")
         self._serial = self._forgotten_serial = 0
         self._status_serials: dict[int, int] = {}
         self._range_changes: deque[tuple[int, SlotRange]] = deque()
@@ -93,6 +96,12 @@ class ClusterView:
             self._ranges = _coalesce(merged.ranges())
         return self._ranges
 
+    def owners(self) -> array[int]:
+        """Return :meth:`owner` by slot. The caller must not modify the table."""
+        if self._owners[0] is not (ranges := self.ranges()):
+            self._owners = ranges, owner_table((item.first, item.last, item.shard) for item in ranges)
+        return self._owners[1]
+
     def hints(self) -> list[SlotRange]:
         """Return the newest known owner and epoch of every slot."""
         return self._hints.ranges()
@@ -111,6 +120,12 @@ class ClusterView:
             for member in status.members
         )
         return ShardView(number, listed.state, listed.cluster_id, status.leader, members)
+
+    @property
+    def all_have_leaders(self) -> bool:
+        """Whether a leader is known for every shard."""
+        statuses = (self._statuses.get(shard.number) for shard in self.directory.live_shards)
+        return all(status is not None and status.leader for status in statuses)
 
     def cluster_version(self, number: int) -> int:
         """Return a cluster version that a shard has reached, or 0 if none is known."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from array import array
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, compress, filterfalse, islice, starmap
@@ -34,6 +35,15 @@ _SOLE_REFERENCES: Final = 2
 NO_KEYS: Final = KeyTable(frozen=True)
 """The table of every slot that has not been written to."""
 
+_STAMPED: Final = 2
+
+
+def _positions(flags: bytearray) -> Iterator[int]:
+    at = flags.find(1)
+    while at >= 0:
+        yield at
+        at = flags.find(1, at + 1)
+
 
 class Tables:
     """Holds the data of a database. Its methods neither hide expired keys nor report changes."""
@@ -47,6 +57,7 @@ class Tables:
         "_buckets",
         "_by_deadline",
         "_by_field_deadline",
+        "_changed_at",
         "_dirty",
         "_expiring_hashes",
         "_keyspace",
@@ -70,6 +81,8 @@ class Tables:
         self.expiries: Mapping[bytes, int] = Deadlines(self._buckets)
         """The deadlines by key, in ms since the epoch."""
         self._dirty = bytearray()
+        """For each slot: 1 if it has changed, and _STAMPED if only :meth:`take_dirty` has yet to learn that."""
+        self._changed_at: array[int] | None = None
         self._by_deadline = ExpiryIndex()
         """The deadlines of the keys in time order. :meth:`_set_deadline` keeps it in sync with the tables."""
         self._expiring_hashes: dict[bytes, tuple[int, int]] = {}
@@ -176,16 +189,16 @@ class Tables:
 
     def take_dirty(self) -> list[int]:
         """Return the slots that changed since the last call, and mark them clean."""
-        dirty = self._dirty
-        if not dirty:
-            return []
-        found = []
-        at = dirty.find(1)
-        while at >= 0:
-            found.append(at)
-            at = dirty.find(1, at + 1)
-        self._dirty = bytearray(len(dirty))
-        return found
+        dirty, self._dirty, self._changed_at = self._dirty, bytearray(len(self._dirty)), None
+        return [*_positions(dirty.replace(bytes([_STAMPED]), b"\x01"))]
+
+    def stamp_changes(self, stamp: int) -> array[int]:
+        """Give ``stamp`` to the slots that may have changed since the last call, and return each slot's last stamp."""
+        if self._changed_at is None:
+            self._changed_at = array("Q", [stamp]) * SLOTS
+        for slot in _positions(self._dirty):
+            self._changed_at[slot], self._dirty[slot] = stamp, _STAMPED
+        return self._changed_at
 
     # ---------------------------------------------------------------- deadlines
     @property

@@ -17,7 +17,7 @@ from raftkv.machine.batch import OPEN, Group, SessionRequest
 from raftkv.machine.idempotency import AGE_MS_MAX, DIGEST_BYTES
 from raftkv.machine.shards.transaction_orders import Once
 from raftkv.protocol.decoder import ReplyParser
-from raftkv.server.shards import Transaction, Watch
+from raftkv.server.shards import Steps, Transaction, Watch
 from raftkv.store.slots import key_slot
 
 Retry: TypeAlias = Literal["never", "once", "session"]
@@ -42,6 +42,9 @@ def is_transient(error: RaftKVError) -> bool:
 
 class TransactionClient(ShardClient):
     """A client that has any node coordinate its transactions. Its single-slot commands go through the shipped client."""
+
+    joins_groups = True
+    """Otherwise each of its transactions runs alone and with locks, as one does whose group has failed."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
@@ -109,7 +112,10 @@ class TransactionClient(ShardClient):
         if node is None:
             self.world.scheduler.after(RETRY_S, done, REFUSED)
         else:
-            node.start_task(lambda: node.control.transactions.run(transaction), on_reply)
+            node.start_task(lambda: self._run_on(node, transaction), on_reply)
+
+    def _run_on(self, node: ShardNode, transaction: Transaction) -> Steps[bytes]:
+        return (node.control.groups if self.joins_groups else node.control.transactions).run(transaction)
 
     def _insist(self, transaction: Transaction, cluster_id: str | None, done: Finish) -> None:
         waiting = [done]

@@ -24,7 +24,7 @@ from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, Tr
 from raftkv.machine.shards.transactions import TransactionState
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
-from raftkv.server.shards import Completion, Recovery, TransactionCoordinator, reads
+from raftkv.server.shards import Completion, Recovery, TransactionCoordinator, groups, optimistic_reads, reads
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import LOCKED, OWNED
 from raftkv.util.callbacks import ignore
@@ -39,6 +39,7 @@ _keep = TransactionState._keep
 _restore = TransactionState.restore
 _complete = Completion.commit
 _find = Outcomes.find
+_joined = groups._joined
 
 
 # -- locks
@@ -154,6 +155,15 @@ def _due_even_if_locked(self: Database, index: ExpiryIndex, limit: int) -> list[
     return index.due(self.now_ms, limit)
 
 
+# -- groups
+def _joined_backwards(members: list[Any]) -> tuple[bytes, int]:
+    return _joined(members[::-1])
+
+
+def _none(*_args: object) -> list[int]:
+    return []
+
+
 TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
     "lock-read": GuardSwitch(
         "a read sees a transaction on its decider, and then misses it on another shard",
@@ -238,6 +248,17 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
     "retry-error": GuardSwitch(
         "a retry reports an error that its own first attempt has caused",
         (TransactionCoordinator, "_refuse", _refuse_unasked),
+    ),
+    "group-order": GuardSwitch(
+        "the members of a group run in another order than that of their replies", (groups, "_joined", _joined_backwards)
+    ),
+    "read-changed": GuardSwitch(
+        "a read without locks sees a write, but not an earlier one to another shard",
+        (optimistic_reads, "_changed", _none),
+    ),
+    "read-locked": GuardSwitch(
+        "a read without locks sees a transaction on its decider, but not its prepared part",
+        (optimistic_reads, "_locked", _none),
     ),
     "recover-locks": GuardSwitch("the locks of a dead coordinator stay", (Recovery, "_resolve", _skip)),
     "recover-decision": GuardSwitch("the decision of a dead coordinator stays", (Recovery, "_finish", _skip)),

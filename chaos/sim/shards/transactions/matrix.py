@@ -64,7 +64,9 @@ class Kind(NamedTuple):
     """A kind of transaction. The last of its ``shards`` decides. Shard 1 coordinates, unless a session prevents that."""
 
     shards: tuple[int, ...]
-    form: Literal["multi", "watch", "script", "rename", "large rename", "lease", "lease script", "reads"]
+    form: Literal[
+        "multi", "watch", "script", "rename", "large rename", "lease", "lease script", "reads", "group", "free reads"
+    ]
     retry: Retry = "never"
 
 
@@ -84,6 +86,8 @@ KINDS: Final = {
     "lease in two rounds": Kind((0, 2), "lease script"),
     "reads": Kind((0, 2), "reads"),
     "large value": Kind((2, 0), "large rename", "once"),
+    "group": Kind((0, 2), "group"),
+    "reads without locks": Kind((0, 2), "free reads"),
 }
 ROLES: Final = ("coordinator", "participant", "decider")
 FAULTS: Final = (*(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES), "cancel coordinator")
@@ -94,9 +98,12 @@ INTERRUPTIONS: Final = {
     **dict.fromkeys(("lease", "lease script"), ("expire", "evict", "flush")),
     "reads": (*FAULTS, *DELAYS, "write", "rival", "stall"),
     "large rename": (*FAULTS, "late", "orphan", "snapshot", "alarm"),
+    "group": (*FAULTS, *DELAYS, "read", "write", "rival", "audit"),
+    "free reads": (*FAULTS, *DELAYS, "write", "rival", "sweep"),
 }
 """By form. All but the faults delay a step, and use the time for what their names say. An orphan is a late step whose
-coordinator is dead. In a stall, it is paused while the keys are written.
+coordinator is dead. In a stall, it is paused while the keys are written. A sweep writes them one by one, and an
+audit reads them at once.
 """
 CASES: Final = tuple(
     (name, interruption)
@@ -184,6 +191,7 @@ class CrashMatrix(ShardedSimulation):
         self._keys = [self._new_key(shard) for shard in self._kind.shards]
         self._history, earlier, self._logged = AppendHistory(self), self._logged, []
         self._client = self._new_client()
+        self._client.joins_groups = self._kind.form in {"group", "free reads"}
         home = self._shard(self._kind.shards[-1] if self._kind.retry == "session" else 1)
         self._coordinator = self._client.first = min(home.nodes, key=lambda node: node is home.leader())
         self._steps_left, self._ended_s = step, self.scheduler.now
@@ -228,7 +236,12 @@ class CrashMatrix(ShardedSimulation):
             return self._begin_rename()
         if "lease" in kind.form:
             return self._begin_lease()
-        if kind.form == "reads":
+        if kind.form == "group":
+            for own in keys, keys[::-1], keys[:1]:
+                (member := self._new_client()).first = self._coordinator
+                member.run_multi([*map(member.append_to, own), (keys[1], b"")], kind.retry, self._expect())
+            return partial(self._history.check, keys)
+        if "reads" in kind.form:
             client.run_multi([(key, b"") for key in keys], kind.retry, self._expect())
             return partial(self._history.check, keys)
         keys.insert(0, self._new_key(kind.shards[0]))
@@ -352,6 +365,10 @@ class CrashMatrix(ShardedSimulation):
             case "stall":
                 self._fail("pause", "coordinator")
                 self._in_turn(client, [*map(client.append_to, keys)])
+            case "sweep":  # once the other steps have run
+                self.scheduler.after(DELAY_S / 4, self._in_turn, client, [*map(client.append_to, keys)])
+            case "audit":
+                client.run_multi(reads, "never", self._expect())
             case "read":
                 self._in_turn(client, reads)
             case "write":

@@ -1,6 +1,8 @@
 """Transactions across slots and shards, by two-phase commit. :mod:`raftkv.machine.shards.transactions` has their state.
 
 request       what a client asks for
+groups        runs the waiting transactions as one; ``single_keys`` lets it pack MGET and the like
+optimistic_reads  reads them without locks
 coordinator   takes a transaction through the protocol, on the client's node
 plan          divides it into one part per shard; ``replies`` joins their replies, and ``values`` reads for it
 streaming     carries large values in pieces

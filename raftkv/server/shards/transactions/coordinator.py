@@ -93,7 +93,7 @@ _NO_LAYOUT: Final = constant_layout(b"")
 """Is logged if no retry can ask for the reply."""
 _REDEFINING: Final = frozenset(b"FLUSHALL FLUSHDB CLEAR SWAPDB FT.DROP FT.DROPINDEX".split())
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
-_BUSY: Final = (
+BUSY: Final = (
     "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
     "STATUS lists the open moves and the transactions in doubt"
 )
@@ -109,6 +109,10 @@ _RESERVED: Final = (
 
 class _RetryError(BusyError):
     """The attempt has aborted, and another may succeed."""
+
+
+class _QueuedError(_RetryError):
+    """The attempt has not reached the front of a moving queue for locks, or was redirected."""
 
 
 class _LargeError(_RetryError):
@@ -227,6 +231,12 @@ class TransactionCounters:
     retries: int = 0
     unknown: int = 0
 
+    def add(self, count: int, *, has_several_shards: bool) -> None:
+        if has_several_shards:
+            self.several_shards += count
+        else:
+            self.one_shard += count
+
 
 class TransactionCoordinator:
     """Runs the transactions of one node's clients."""
@@ -283,7 +293,7 @@ class TransactionCoordinator:
                 timeouts.deadline += clock.monotonic() - attempt.began
             except _RetryError as error:
                 retries.deadline = timeouts.deadline
-                if retries.left_s() <= 0:
+                if retries.left_s() <= 0 or (transaction.members > 1 and not isinstance(error, _QueuedError)):
                     raise BusyError(error.message) from None
             except RaftKVError as error:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
@@ -348,8 +358,7 @@ class TransactionCoordinator:
         transaction, hints = attempt.transaction, attempt.hints
         if is_packed(transaction.commands):
             check_can_wait(self._replica.machine, attempt.began - attempt.timeouts.began)
-            versions = (self._view.cluster_version(shard.number) for shard in self._view.directory.live_shards)
-            if PACKED_COMMANDS.issuperset(versions) and not attempt.findings.has_left_slots:
+            if self.can_pack() and not attempt.findings.has_left_slots:
                 redirects = {slot: self._owner(hints, slot) for slot in hints}
                 return PackedPlan(transaction, self._view, redirects, self._replica.machine)
             transaction = transaction._replace(commands=unpacked(transaction.commands))
@@ -359,6 +368,11 @@ class TransactionCoordinator:
         may_explore = self._replica.state.number is not None and not self._old_shards()
         findings, seed = attempt.findings if may_explore else None, xxh3_64_intdigest(encode_msgpack(attempt.id))
         return TransactionPlan(transaction, owner, shards, home, self._replica.machine, findings, seed)
+
+    def can_pack(self) -> bool:
+        """Return whether all shards know packed commands."""
+        view = self._view
+        return PACKED_COMMANDS.issuperset(view.cluster_version(shard.number) for shard in view.directory.live_shards)
 
     def _old_shards(self) -> list[int]:
         """Return the shards that know no open rounds. An old release reports a leader, but no version."""
@@ -565,7 +579,7 @@ class TransactionCoordinator:
         if answer.outcome.state in {"locked", "full"} and is_first and shard in attempt.locked:
             attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
-            raise self._setback(attempt, shard, answer.outcome)
+            raise self._setback(attempt, shard, answer)
         return answer
 
     async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
@@ -583,7 +597,7 @@ class TransactionCoordinator:
             if not error.definite or error.code != NoLeaderError.code:
                 raise
             self._abort(attempt, locked)
-            await self._await_leader(shard, attempt.deadline)
+            await self._await_leader(shard, attempt.deadline if attempt.transaction.members == 1 else 0)
             raise _RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
         attempt.used[shard] = answer.reply_bytes + len(answer.values) + sum(map(len, answer.replies or ()))
@@ -602,7 +616,8 @@ class TransactionCoordinator:
             else:
                 return
 
-    def _setback(self, attempt: _Attempt, shard: int, outcome: Outcome) -> RaftKVError:
+    def _setback(self, attempt: _Attempt, shard: int, answer: Answer) -> RaftKVError:
+        outcome = answer.outcome
         if outcome.state in {"large", "unread"}:
             return _LargeError("") if outcome.state == "large" else _UnreadError("")
         if outcome.state == "changed":
@@ -614,7 +629,9 @@ class TransactionCoordinator:
                 item.shard == shard and slot_of(item.key.key) == outcome.slot for item in attempt.transaction.watches
             ):
                 return _ChangedError("")
-        return _RetryError(_RESERVED.format(shard) if outcome.state == "full" else _BUSY)
+        if outcome.state in {"locked", "moved"} and not answer.is_stuck:
+            return _QueuedError(BUSY)
+        return _RetryError(_RESERVED.format(shard) if outcome.state == "full" else BUSY)
 
     def _redirect(self, shard: int, outcome: Outcome, hints: dict[int, int]) -> None:
         if len(hints) >= HINTS_MAX:
@@ -646,27 +663,27 @@ class TransactionCoordinator:
         locked, attempt.locked = attempt.locked, []  # nothing may abort them while the outcome is open
         attempt.keeps_outcomes = bool(session or once)
         try:
-            outcome = (await self._submit(attempt, decider, submission, locked)).outcome
+            answer = await self._submit(attempt, decider, submission, locked)
         except RaftKVError as error:
             if error.definite:
                 attempt.locked, attempt.keeps_outcomes = locked, False
                 raise
-            outcome, is_answered = await self._resolve(attempt), False
-        if outcome.state == "committed":
+            answer, is_answered = Answer(await self._resolve(attempt)), False
+        if (outcome := answer.outcome).state == "committed":
             if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
                 attempt.keeps_outcomes = False
-                raise _RetryError(_BUSY)
+                raise _RetryError(BUSY)
             decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
         attempt.locked, attempt.keeps_outcomes = locked, False
         if is_answered and attempt.read is not None:  # nothing was decided, so the locks end with Abort
-            self._count(others)
+            self.counters.add(transaction.members, has_several_shards=bool(others))
             return assemble(layout, attempt.read)
         if outcome.state == "repeated":
             return _for_client(transaction, await self._repeat(attempt, outcome), outcome.index, is_cached=True)
         if outcome.state == "aborted" and is_answered and once is not None and not (others or part.commands):
             return assemble(layout, {})  # the idempotency key is unknown, and an error is not cached
-        raise self._setback(attempt, decider, outcome)
+        raise self._setback(attempt, decider, answer)
 
     async def _decide_in_pop(self, attempt: _Attempt, order: orders.Decide, pop: Pop, reply: bytes) -> bytes:
         """Let the pop's own entry apply the decision, so that its shard answers for the element from then on."""
@@ -695,12 +712,8 @@ class TransactionCoordinator:
             raise UnknownOutcomeError(f"shard {attempt.decider} no longer knows whether the transaction has committed")
         return outcome
 
-    def _count(self, others: tuple[int, ...]) -> None:
-        self.counters.several_shards += bool(others)
-        self.counters.one_shard += not others
-
     async def _finish(self, attempt: _Attempt, decision: Decision) -> bytes:
-        self._count(decision.others)
+        self.counters.add(attempt.transaction.members, has_several_shards=bool(decision.others))
         reply = await self._completion.commit(
             attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
         )
@@ -718,7 +731,7 @@ class TransactionCoordinator:
             return b"".join(outcome.replies or ())
         reply = await self._completion.commit(attempt.decider, decision, attempt.deadline, CALL_S + attempt.extra_s)
         if reply is LOST:  # it has been confirmed meanwhile, so its reply is stored
-            raise _RetryError(_BUSY)
+            raise _RetryError(BUSY)
         self._completion.confirm(attempt.decider, decision, reply, ignore)
         return reply
 
@@ -732,7 +745,7 @@ class TransactionCoordinator:
         for key in dict.fromkeys(keys):
             missing[slot_of(key)].append(key)
         replica, hints, watches = self._replica, dict[int, int](), list[Watch]()
-        problem = _BUSY
+        problem = BUSY
         async for _ in replica.attempts(RETRY_S, replica.clock.monotonic() + timeout_s):
             asked: defaultdict[int, list[Registration]] = defaultdict(list)
             for slot, found in missing.items():

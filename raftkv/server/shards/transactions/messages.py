@@ -50,6 +50,8 @@ class Answer(Struct, frozen=True, array_like=True):
     """That of the shard's catalog while it had the locks."""
     reply_bytes: Natural = 0
     """The size of the replies that ``Commit`` will give, if the part was tried."""
+    is_stuck: bool = False
+    """Whether one transaction has held a lock in its way for the whole wait."""
 
 
 class Fetch(Struct, frozen=True, array_like=True):

@@ -12,7 +12,6 @@ from raftkv.errors import LimitError
 from raftkv.fast import split_by_shard
 from raftkv.machine.packed import count_in, key_positions, pack, writes_in
 from raftkv.machine.transactions import discarded
-from raftkv.routing.slots import owner_table
 from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.replies import Merge, encode_layout
@@ -45,7 +44,7 @@ class PackedPlan(TransactionPlan):
     ) -> None:
         """``redirects`` has the owners, by slot, that take precedence over those of the view."""
         super().__init__(transaction._replace(commands=[]), view.owner, (), 0, machine)
-        owners = owner_table((item.first, item.last, item.shard) for item in view.ranges())
+        owners = view.owners()[:] if redirects else view.owners()
         for slot, shard in redirects.items():
             owners[slot] = shard
         (whole,) = transaction.commands

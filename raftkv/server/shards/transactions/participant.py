@@ -96,9 +96,10 @@ class Participant:
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
             claim = claim_of_part(machine.keyspace, order.part)
+            blockers = {*machine.transactions.locks.blockers(claim)}
             release = await self.queue.acquire(claim, purpose, QUEUE_S, submission.waited_ms / 1000)
             if release is None:
-                return Answer(Outcome("locked"))
+                return Answer(Outcome("locked"), is_stuck=not blockers.isdisjoint(machine.transactions.prepared))
             try:
                 if submission.may_read and isinstance(order, orders.Decide):
                     now_ms = await self._replica.barrier()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, TypeAlias
 
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.slots import data_command
 from raftkv.machine.machine import StateMachine
@@ -26,7 +26,7 @@ from raftkv.store.cold import is_cold
 from raftkv.store.slots import LOCKED, OWNED
 from raftkv.util.callbacks import ignore
 
-_PACKED_BYTES_MAX: Final = 1024 * 1024
+PACKED_BYTES_MAX: Final = 1024 * 1024
 """The replies to packed commands are encoded before their size is checked."""
 SizeCheck: TypeAlias = Callable[[int], None]
 """Is told the size of the replies before they are encoded, and may raise an error."""
@@ -98,15 +98,27 @@ def _run(
 
 
 def _run_packed(machine: StateMachine, context: Context, part: Part, check_size: SizeCheck) -> list[bytes] | None:
-    runner, (packed,), context.db_index = machine.runner, part.commands, part.database
-    if writes_in(packed) or (machine.spills and machine.tier is not None):
+    (packed,) = part.commands
+    if writes_in(packed) or is_tiering(machine):
         return None
-    guard, runner.guard = runner.guard, None
-    try:
-        reply = run_packed(runner, context, packed, _PACKED_BYTES_MAX)
-    finally:
-        runner.guard = guard
-    if not isinstance(reply, bytes) or context.keyspace.observed_expiry_ms > machine.stamp_ms:
+    reply = read_packed(machine, context, part.database, packed, PACKED_BYTES_MAX)
+    if reply is None or context.keyspace.observed_expiry_ms > machine.stamp_ms:
         return None
     check_size(len(reply))
-    return [bytes(reply)]
+    return [reply]
+
+
+def is_tiering(machine: StateMachine) -> bool:
+    """Return whether packed commands may need cold values, which only the log fetches without blocking."""
+    return bool(machine.spills) and machine.tier is not None
+
+
+def read_packed(machine: StateMachine, context: Context, database: int, packed: Argv, bytes_max: int) -> bytes | None:
+    """Return the array of replies to packed reads, or None if it is too large or one of them is refused."""
+    runner, context.db_index = machine.runner, database
+    guard, runner.guard = runner.guard, None
+    try:
+        reply = run_packed(runner, context, packed, bytes_max)
+    finally:
+        runner.guard = guard
+    return bytes(reply) if isinstance(reply, bytes) else None

@@ -62,3 +62,10 @@ class Transaction(NamedTuple):
     """Whether a shard has already refused its script for a key outside the slots of the declared keys."""
     pop: Pop | None = None
     """There are then no commands, or only the pop, in RESP3. The reply is empty, nil or an error."""
+    members: int = 1
+    """How many transactions of clients it stands for (:mod:`.groups`)."""
+
+    @property
+    def is_independent(self) -> bool:
+        """Whether its outcome follows from its commands alone, and no shard has to keep it for a retry."""
+        return not (self.watches or self.session or self.once or self.caller or self.pop or self.outcome_timeout_s)
