@@ -24,6 +24,7 @@ EXEMPT: Final = {
     **dict.fromkeys(("FUNCTION KILL", "SCRIPT KILL", "OBJECT FREQ", "OBJECT IDLETIME"), "always fails in a log entry"),
     "TS.LOADCHUNK": "takes binary arguments, and only appends them",
     "RAFT.AS": "only wraps a script",
+    "RAFT.GROUP": "only wraps a transaction",
     "RAFT.PUTBACK": "only wraps a push",
 }
 """The data commands that have no row, with the reason."""

@@ -42,8 +42,9 @@ Emit: TypeAlias = Callable[["Generator", Argv], None]
 
 
 def data_commands() -> list[Command]:
-    """Return every command and subcommand that runs on the keyspace."""
+    """Return every command and subcommand that runs on the keyspace, except RAFT.GROUP, which only holds others."""
     found = {command.full_name: command for top in all_commands() for command in (top, *top.subcommands.values())}
+    del found["RAFT.GROUP"]
     return [found[name] for name in sorted(found) if found[name].scope == "data"]
 
 

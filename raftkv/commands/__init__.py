@@ -23,6 +23,7 @@ import raftkv.commands.json.writes
 import raftkv.commands.keys
 import raftkv.commands.lcs
 import raftkv.commands.lists
+import raftkv.commands.nested_groups
 import raftkv.commands.probabilistic.bloom
 import raftkv.commands.probabilistic.count_min
 import raftkv.commands.probabilistic.cuckoo

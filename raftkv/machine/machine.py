@@ -23,6 +23,7 @@ import raftkv.commands
 import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
+from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, ScriptSampler, Watchdog
 from raftkv.commands.request_memory import ELEMENT_BYTES
 from raftkv.errors import (
@@ -69,6 +70,7 @@ from raftkv.machine.lineage import LINEAGE, LineageState
 from raftkv.machine.memory import MEMORY, MemoryState
 from raftkv.machine.modes import EventualPlaceholder, make_eventual
 from raftkv.machine.modes import check as modes_of
+from raftkv.machine.nested_groups import run_nested
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.plugins import PLUGINS, Plugins
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
@@ -199,6 +201,7 @@ class StateMachine:
         self.keyspace.on_all_changed, self.keyspace.on_grown = self._all_changed, self._grown
         self.sessions = Sessions()
         self.runner = Runner()
+        self.runner.run_nested = partial(run_nested, self)
         self.watches = Watches(self.keyspace, authors=self.runner.authors)
         self.index = 0
         """The index of the last entry applied. The Raft engine's internal entries do not count."""
@@ -422,6 +425,8 @@ class StateMachine:
             commands = commands_in(group)
         except (InvariantError, MemoryError):
             return None
+        if any(argv[0] == GROUP for argv in commands):  # each command in it has a position of its own
+            return None
         return Position(self._ordinal, commands.index(failed)) if commands.count(failed) == 1 else None
 
     def _apply_entry(self, entry: bytes, found: list[Group]) -> list[GroupResult]:
@@ -575,7 +580,7 @@ class StateMachine:
         if kind == OPEN:
             return self.sessions.open(self.index, ordinal, group.numbers[0], self.stamp_ms, self.shards.number or 0)
         if kind == WATCH:
-            return self._watch(context, commands[0])
+            return self.watch(context, commands[0])
         if kind == WAITING:
             affected = self.blocked.apply(context, commands, ordinal)
             if self.shards.outgoing is not None:
@@ -633,7 +638,8 @@ class StateMachine:
         except CommandError as error:
             return error.with_traceback(None)
 
-    def _watch(self, context: Context, keys: Argv) -> GroupResult:
+    def watch(self, context: Context, keys: Argv) -> int | CommandError:
+        """Apply WATCH, and return the index from which the keys are watched."""
         if self.runner.guard is not None:
             try:
                 self.runner.guard.check_keys(context, keys)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from raftkv.commands import atomicity
 from raftkv.commands.blocking import can_undo
 from raftkv.commands.held_values import admit_values
+from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
 from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
@@ -58,7 +59,7 @@ _GROWTH: Final = 8
 """Each time the fast path runs nothing, this many times more commands take the general path before the next attempt."""
 _FAST_ROWS_MAX: Final = 128
 """Under ``maxmemory``, the fast path runs this many rows of writes before their replies can be deferred."""
-_SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
+_SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS RAFT.GROUP eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
 _TRIMS: Final = frozenset(b"LTRIM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE".split())
 """These have short replies, and an undo log would need memory for each element that they free."""
@@ -141,6 +142,8 @@ class Runner:
         """Serves the blocked clients that a command has made ready, before the next command. None if no client is
         blocked.
         """
+        self.run_nested: Callable[[Context, Argv], Reply] = self._call
+        """Runs RAFT.GROUP, which needs the rest of the state machine."""
         self.stepper: Stepper | None = None
         """Set while an entry is applied one command at a time."""
         self.after_command: Callable[[], None] | None = None
@@ -207,6 +210,8 @@ class Runner:
         """
         if self.stepper is not None and (skipped := self.stepper.admit((argv,))) is not None:
             return skipped
+        if argv[0] == GROUP and not TABLE[GROUP].is_unknown_in(context.version):
+            return self.run_nested(context, argv)
         growth = self.growth
         if reply_bytes_max:
             growth.admit(context, (argv,))

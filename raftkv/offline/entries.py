@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ import msgspec
 
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration
 from raftkv.consensus.repair.aborts import ABORT, AbortRecord
-from raftkv.errors import InvariantError
+from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
@@ -30,6 +31,7 @@ from raftkv.machine.batch import (
     timestamp_of,
 )
 from raftkv.machine.catalog import CATALOG
+from raftkv.machine.nested_groups import as_sent
 from raftkv.machine.shards.orders import SHARDS
 
 BATCH: Final = 0
@@ -115,6 +117,9 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
         shown["groups"] = [_group(group, whole=whole) for group in groups_in(group)]
     if group.kind in {PLAIN, TXN, WATCH, ALARM, MODES, WAITING, ORDER}:
         commands = [_readable(argv) for argv in commands_in(group)] if group.kind == ORDER else commands_in(group)
+        if group.kind == PLAIN:
+            with suppress(CommandError):  # a damaged RAFT.GROUP is shown as it is
+                commands = [sent for argv in commands for sent in as_sent(argv)]
         kept = commands if whole else commands[:COMMANDS_SHOWN]
         shown |= {"count": len(commands), "commands": [_arguments(argv, whole=whole) for argv in kept]}
     return shown

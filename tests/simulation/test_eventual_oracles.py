@@ -48,9 +48,9 @@ def test_the_single_writer_sends_every_supported_write():
         and command.group
         not in {*NOT_EVENTUAL_GROUPS, "search", "scripting", "eventual", "history", "branches", "hooks", "schemas"}
     }
-    # MOVE and SWAPDB are refused, a script calls RESTORE, RAFT.AS wraps scripts, and RAFT.PUTBACK undoes blocking pops.
+    # MOVE and SWAPDB are refused, a script calls RESTORE, and only nodes send the others.
     refused = {"MOVE", "SWAPDB", "HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT"}
-    assert supported - sent == refused | {"RESTORE", "RAFT.AS", "RAFT.PUTBACK"}
+    assert supported - sent == refused | {"RESTORE", "RAFT.AS", "RAFT.PUTBACK", "RAFT.GROUP"}
 
 
 def test_the_single_writer_sends_every_supported_read():

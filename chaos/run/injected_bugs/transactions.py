@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Final
 
 from chaos.run.injected_bugs import replication
-from chaos.run.injected_bugs.bug import InjectedBug
+from chaos.run.injected_bugs.bug import InjectedBug, Replacement
 from raftkv.commands.registry import Argv, Context
-from raftkv.machine import machine
+from raftkv.machine import machine, nested_groups
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.locks import Claim
@@ -98,11 +98,18 @@ def _only_writes_conflict(self: Claim, other: Claim) -> bool:
     return self.writes and other.writes and _conflicts_with(self, other)
 
 
+def _replacing_exec(run: Callable[..., Reply]) -> list[Replacement]:
+    return [
+        (machine, "run_transaction", run),
+        (nested_groups, "run_transaction", run),
+        (StateMachine, "_expire_state", _run_deferred),
+    ]
+
+
 def _in_exec(description: str, seen_in: str, run: Callable[..., Reply], *anomalies: str) -> InjectedBug:
     """Return a bug that replaces the code of EXEC. It needs no fault to show."""
-    replacements = [(machine, "run_transaction", run), (StateMachine, "_expire_state", _run_deferred)]
     return InjectedBug(
-        description, seen_in, replacements, "txn", "none", "txn", runs=RUNS, seconds=5.0, anomalies=anomalies
+        description, seen_in, _replacing_exec(run), "txn", "none", "txn", runs=RUNS, seconds=5.0, anomalies=anomalies
     )
 
 
@@ -115,7 +122,7 @@ BUGS: Final[dict[str, InjectedBug]] = {
     "slices-transactions": InjectedBug(
         "a large transaction is applied in slices, which breaks atomicity",
         "folklore",
-        [(machine, "run_transaction", _run_a_slice), (StateMachine, "_expire_state", _run_deferred)],
+        _replacing_exec(_run_a_slice),
         "blocks",
         "none",
         "block",

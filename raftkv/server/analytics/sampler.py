@@ -19,8 +19,10 @@ from typing import Final
 from xxhash import xxh3_64_hexdigest
 
 from raftkv.access.scripts import AS
+from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
+from raftkv.machine.nested_groups import as_sent
 from raftkv.server.analytics.histories import Histories
 from raftkv.server.analytics.slot_spans import SlotSpans
 from raftkv.server.analytics.windows import Windows
@@ -118,6 +120,13 @@ class Sampler:
 
     def record(self, database: int, argv: Argv) -> None:
         """Count the keys of a sampled command."""
+        if argv[0] == GROUP:
+            commands = as_sent(argv)[1:-1]
+            if len(commands) > 1:
+                self.spans.record_transaction(database, commands)
+            for inner in commands:
+                self.record(database, inner)
+            return
         self._credit -= 1
         try:
             command = lookup(argv)

@@ -9,10 +9,12 @@ from random import Random
 from typing import Final, cast
 
 from raftkv.access.scripts import unwrap_script
+from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast.plain import ClientSocket, ScannedGroup
 from raftkv.machine.batch import TXN, Group
+from raftkv.machine.nested_groups import as_sent
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import Sampler
@@ -50,7 +52,8 @@ class Accounting:
         self.sampler = Sampler(clock.monotonic(), Random())  # noqa: S311 -- picks samples, protects no secret
         self.hits = 0
         self.misses = 0
-        self._stats: dict[bytes, CommandStat] = {}
+        self._stats: dict[bytes, CommandStat] = {GROUP: CommandStat(TABLE[GROUP])}
+        """That of RAFT.GROUP is reported nowhere, because the client's node counts the commands that it stands for."""
 
     def _stat(self, name: bytes, argv: Argv) -> CommandStat:
         found = self._stats.get(name)
@@ -115,7 +118,7 @@ class Accounting:
                 self.monitors.finished(client, request.commands, request.database)
         if micros >= self._slowlog.threshold_us >= 0:
             for client, request in islice(_by_client(requests), MAX_SLOWLOG_RECORDS):
-                argv = unwrap_script(request.commands[0])
+                argv = as_sent(unwrap_script(request.commands[0]))[0]
                 console = client.name == CONSOLE_CLIENT_NAME
                 self._slowlog.record(argv, micros, client.address, client.name, self._wall_s, console=console)
 

@@ -89,6 +89,18 @@ class Flight:
 
 
 @dataclass(slots=True)
+class NestedInput:
+    """A client's transaction or WATCH, while it is in flight as one command (:mod:`raftkv.machine.nested_groups`)."""
+
+    data: bytes
+    count: int
+    """The number of commands between MULTI and EXEC."""
+    watched: list[bytes]
+    """The keys of WATCH. Empty for a transaction."""
+    started: float
+
+
+@dataclass(slots=True)
 class Client:
     """State of one client connection (CLIENT LIST shows it)."""
 
@@ -195,6 +207,7 @@ class Client:
     """The size of the queued arguments, and the number of objects that hold them, if there are any."""
     transaction_failed: bool = False
     """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
+    nested: NestedInput | None = None
     watch_bytes: int = 0
     """About the memory of ``watches``, including those that are being registered."""
     watch_shards: dict[tuple[int, bytes], int] = field(default_factory=dict)

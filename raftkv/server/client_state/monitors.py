@@ -8,6 +8,7 @@ from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
+from raftkv.machine.nested_groups import as_sent
 from raftkv.protocol.quoting import quote
 from raftkv.server.client_state.client import Client
 from raftkv.server.telemetry import contain, redacted
@@ -33,7 +34,8 @@ class Monitors:
     def broadcast(self, client: Client, commands: Iterable[Argv], database: int | None = None) -> None:
         """Show a client's commands to all monitors. ``database`` defaults to the client's current database."""
         for argv in commands:
-            self._show(client.db if database is None else database, client.address, unwrap_script(argv))
+            for sent in as_sent(unwrap_script(argv)):
+                self._show(client.db if database is None else database, client.address, sent)
 
     def submitted(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
         """Show ``commands`` to MONITOR clients before the commands run, but only if one of the commands is a script.

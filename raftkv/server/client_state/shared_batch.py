@@ -98,7 +98,7 @@ class SharedBatch(PendingRequest):
         return row
 
     def _part(self, socket_states: list[ClientSocket], rows: list[bytes], sizes: list[int]) -> SharedBatch:
-        part = SharedBatch.__new__(SharedBatch)
+        part = SharedBatch.__new__(type(self))
         part.database, part.proto, part.writes, part.is_shared = self.database, self.proto, self.writes, True
         part.max_reply_bytes, part.metrics = self.max_reply_bytes, self.metrics
         part.socket_states, part.rows, part.sizes = socket_states, rows, sizes

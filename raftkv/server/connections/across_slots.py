@@ -116,7 +116,7 @@ def exec_across_slots(
 ) -> Reply:
     """End the open transaction, and return an awaitable of the reply to EXEC, or with ``once`` to RAFT.ONCE."""
     node, client = connection.node, connection.client
-    watches = _watches_of(node, client)
+    watches = watches_of(node, client)
     queue = take_transaction(node, client)
     if spans_eventual_database(connection, queue):
         raise CommandError(
@@ -151,7 +151,8 @@ def exec_across_slots(
     return finish()
 
 
-def _watches_of(node: ConnectionHost, client: Client) -> tuple[Watch, ...]:
+def watches_of(node: ConnectionHost, client: Client) -> tuple[Watch, ...]:
+    """Return a client's watched keys with their shards."""
     own, shards = node.shards.number, client.watch_shards
     return tuple(Watch(shards.get(name, own), WatchedKey(*name, index)) for name, index in client.watches.items())
 

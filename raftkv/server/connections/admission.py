@@ -33,7 +33,7 @@ from raftkv.server.connections.host import ConnectionHost
 
 ONCE: Final = "RAFT.ONCE"
 KILLS: Final = frozenset({"SCRIPT KILL", "FUNCTION KILL"})
-_WATCH_BYTES: Final = 160
+WATCH_BYTES: Final = 160
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}
@@ -90,7 +90,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     if command.group == "scripting" or client.script_debug:
         _check_debugging(client, resolved)
     if command.name == "WATCH":
-        client.watch_bytes += sum(_WATCH_BYTES + len(key) for key in argv[1:] if (client.db, key) not in client.watches)
+        client.watch_bytes += sum(WATCH_BYTES + len(key) for key in argv[1:] if (client.db, key) not in client.watches)
 
 
 def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> None:

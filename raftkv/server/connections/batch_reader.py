@@ -2,7 +2,8 @@
 
 For unpipelined commands the event loop overhead dominates: a callback per socket and a write call per reply. Here one
 callback reads every ready socket and batches the data commands of idle connections, which are then executed and replied
-to together (:mod:`raftkv.server.client_state.shared_batch`), and likewise their session requests
+to together (:mod:`raftkv.server.client_state.shared_batch`), and likewise their transactions
+(:mod:`raftkv.server.connections.transaction_rows`), session requests
 (:mod:`raftkv.server.client_state.session_batch`) and blocking commands (:mod:`raftkv.server.connections.pop_batches`).
 Any other input goes to ``connection.data_received``, as usual in asyncio.
 
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
+from raftkv.commands.nested_groups import GROUP
 from raftkv.fast import ClientSocket, read_sockets
 from raftkv.fast.plain import BATCH_BYTES, SESSION, CommandBatch
 from raftkv.platform.polling import READABLE, Poller
@@ -27,6 +29,7 @@ from raftkv.platform.sockets import unread_bytes
 from raftkv.server.client_state import SMALL_BYTES, SessionBatch, SharedBatch
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
 from raftkv.server.connections.pop_batches import PopBatcher
+from raftkv.server.connections.transaction_rows import BatchWithGroups, TransactionRows
 from raftkv.server.runtime import InputRound
 from raftkv.server.telemetry import containment
 from raftkv.tls.transport import TlsTransport
@@ -49,7 +52,7 @@ class BatchReader:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
-        self._pops = PopBatcher(node)
+        self._pops, self._transactions = PopBatcher(node), TransactionRows(node)
         self._poller = Poller(self._loop, input_round.run)
         input_round.read_input = self._read
 
@@ -136,6 +139,8 @@ class BatchReader:
         try:
             table = None if routing.slow_path_only else routing.table
             batches, others = read_sockets(events, self._socket_states, settings.proto_max_bulk_len, node.now, table)
+            if others and table is not None:
+                others = self._transactions.take(others, self._socket_states, batches)
         except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
             _close([self._socket_states[socket] for socket, _ in events if socket in self._socket_states], error)
             return
@@ -144,7 +149,8 @@ class BatchReader:
                 if found[4] == SESSION:
                     self._submit_sessions(found)
                     continue
-                batch = SharedBatch(found, settings.client_output_buffer_limit, node.metrics)
+                new_batch = BatchWithGroups if GROUP in found[5] else SharedBatch
+                batch = new_batch(found, settings.client_output_buffer_limit, node.metrics)
                 if node.account.monitors.clients:
                     self._show_scripts(batch)
                 if batch.writes:

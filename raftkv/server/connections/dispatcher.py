@@ -94,12 +94,13 @@ class Dispatcher:
     A method that routes or rejects a command returns the number of commands that it consumed, or 0 if the command must wait.
     """
 
-    __slots__ = ("_catch_up_error", "_routing", "client", "connection", "node", "replies")
+    __slots__ = ("_catch_up_error", "_routing", "_table", "client", "connection", "node", "replies")
 
     def __init__(self, connection: Connection) -> None:
         self.connection, self.replies = connection, connection.replies
         self.node, self.client = connection.node, connection.client
         self._routing = self.node.routing
+        self._table = self._routing.table
         self._catch_up_error: RaftKVError | None = None
         """The error for commands that waited for an ACL catch-up that failed."""
 
@@ -148,7 +149,7 @@ class Dispatcher:
         if routing.slow_path_only:
             return False
         bulk = self.connection.parser.limits.bulk
-        found = scan(data, bulk, socket_state.permit, routing.table)
+        found = scan(data, bulk, socket_state.permit, self._table)
         if found is None:
             groups = scan_groups(data, bulk, socket_state.permit, routing.table)
             return groups is not None and self._start_groups(groups)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.commands.cluster_wide import cluster_wide_handler
+from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.commands.slots import writes_all_shards
 from raftkv.config import Settings
@@ -102,6 +103,8 @@ class Routing(Component):
             if (name in plain and "no_multi" not in command.flags) or name.upper() in STREAM_READS
         }
         """The same commands and the stream reads, as :func:`raftkv.fast.scan` takes them."""
+        self.proxy_table: CommandTable = self.table | {GROUP: (GROUP, True, TABLE[GROUP].arity)}
+        """What a proxy may send for an unrestricted user."""
         self.pop_batchable = {
             name: command
             for name, command in TABLE.items()
@@ -145,6 +148,7 @@ class Routing(Component):
                 self.unbatched.add(command.name)
                 del self.batchable[name], self.kinds[name]
                 self.table.pop(name, None)
+                self.proxy_table.pop(name, None)
 
     # ------------------------------------------------------------ redirection
     def refresh(self, settings: Settings | None = None) -> None:

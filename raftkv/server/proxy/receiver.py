@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.access.scripts import AS, ask_for_reads, mark_proxied
+from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.fast.plain import READ, WRITE
@@ -172,6 +173,7 @@ class UpstreamReceiver(Dispatcher):
     def select_paths(self) -> None:
         super().select_paths()
         connection, context, output = self.connection, self._announced, self.connection.output
+        self._table = self._routing.proxy_table if self.client.rights is None else self._routing.table
         if context.survey or context.upkeep is not None or self._is_login_outdated():
             connection.fast_path = False
         output.limit_floor = context.reply_bytes_max(0, self.node.clients.memory.limit)
@@ -283,7 +285,12 @@ class UpstreamReceiver(Dispatcher):
             return NoLeaderError(
                 "this user has changed since the proxy's node lost its leader; the command did not run; use another node"
             )
-        return super()._admit(resolved)
+        client = self.client
+        if resolved.argv[0] != GROUP or client.rights is not None:
+            return super()._admit(resolved)
+        was_internal, client.is_internal = client.is_internal, True
+        error, client.is_internal = super()._admit(resolved), was_internal
+        return error or self.node.machine.refusal  # it may hold any write
 
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
         if not self._announced.survey:

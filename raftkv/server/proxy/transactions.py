@@ -1,5 +1,6 @@
 """Transactions in one slot through the proxy. Any other goes to the coordinator, as WATCH normally does.
 
+This is the general path, for what :mod:`raftkv.server.connections.transaction_rows` does not put into a shared batch.
 The proxy queues a transaction's commands, and sends them together to the owner of their slot. On a shard below cluster
 version 10, and in an eventual database, the watched keys are
 registered on one upstream connection, which the client keeps until they are discarded. If that connection is lost or

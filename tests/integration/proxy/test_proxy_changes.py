@@ -122,6 +122,24 @@ def test_clients_that_share_batches_follow_moves(sharded):
         client.close()
 
 
+def test_transactions_that_share_batches_follow_moves(sharded):
+    clients, rounds = [sharded.connect_proxy() for _ in range(20)], iter(range(2, 10**9, 2))
+    names = [b"{a}%d" % at if at % 2 else NAMES[at] for at in range(len(clients))]
+
+    def increment():
+        count = next(rounds)
+        for client, name in zip(clients, names, strict=True):
+            client.send(b"".join(map(encode, (["MULTI"], ("INCR", name), ("INCR", name), ["EXEC"]))))
+        replies = [[client.read() for _ in range(4)] for client in clients]
+        assert replies == [["OK", "QUEUED", "QUEUED", [count - 1, count]]] * len(clients)
+
+    with repeating(increment):
+        for _ in range(6):
+            sharded.move_key("a", 1 - sharded.owner("a"))
+    for client in clients:
+        client.close()
+
+
 def test_a_slow_shard_does_not_hold_up_the_other_clients_of_a_batch(sharded, proxy):
     here, there = sharded.key_in(0), sharded.key_in(1)
     with sharded.connect_proxy() as bystander:

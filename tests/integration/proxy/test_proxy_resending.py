@@ -96,6 +96,13 @@ def test_a_transaction_publishes_once(patched, lossy):
         assert [int(subscriber.read()[2]) for _ in ROUNDS] == [*ROUNDS]
 
 
+def test_a_transaction_in_a_shared_batch_runs_once(lossy):
+    proxy, key = lossy
+    for n in ROUNDS:
+        assert proxy.request("WATCH", key) == "OK"
+        assert exchange(proxy, ["MULTI"], ("INCR", key), ("INCR", key), ["EXEC"])[-1] == [2 * n - 1, 2 * n]
+
+
 def test_a_blocking_pop_gets_the_element_of_its_first_attempt(lossy):
     proxy, key = lossy
     proxy.request("RPUSH", key, *ROUNDS)

@@ -17,6 +17,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import ResolvedCommand, resolve
 from raftkv.server.connections import BatchReader, admission, dispatcher, pop_batches
+from raftkv.server.connections.transaction_rows import TransactionRows
 from tests.unit.server.connections.harness import Host
 
 GET, SET, POP = [b"GET", b"a"], [b"SET", b"a", b"1"], [b"BLPOP", b"a", b"0"]
@@ -48,6 +49,7 @@ class Server(Host):
         self.blocked_clients.try_batch = lambda batch: self.requests.append(batch._shared)
         self.reader = reader = BatchReader.__new__(BatchReader)
         reader._node, reader._pops = self, pop_batches.PopBatcher(self)
+        reader._transactions = TransactionRows(self)
 
     def from_socket(self, connection, data):
         connection.finish_reply(b"")  # an idle connection may join batches
