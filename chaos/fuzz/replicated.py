@@ -23,15 +23,16 @@ from chaos.fuzz.spilling import EagerTier
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, Position
 from raftkv.fast import MemoryAccounting, split_replies
-from raftkv.machine.batch import PLAIN, Group, commands_in
+from raftkv.machine.batch import PLAIN, TXN, WATCH, Group, commands_in
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.nested_groups import nest
 from raftkv.machine.origins import Skipped
 from raftkv.machine.stepper import ABORTED, HOOK_ABORTED, QUARANTINED, SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.store.pieces import LARGE_BYTES
-from raftkv.versions import V4, V8
+from raftkv.versions import LATEST, V4, V8
 
 _ABORT_REPLIES: Final = re.compile(
     "|".join(
@@ -118,6 +119,13 @@ def _apply_as_leader(machine: StateMachine, step: Step, entry: bytes, proto: int
     ]
 
 
+def _nested(group: Group) -> Group:
+    """Return a transaction or a WATCH as it enters the log in a shared batch."""
+    if group.kind not in {TXN, WATCH} or group.run is not None or not group.commands:
+        return group
+    return Group(PLAIN, group.database, 1, nest(group, b"", 0))
+
+
 def _prefetched(machine: StateMachine, entry: bytes) -> set[int]:
     """Return the records that a node would fetch before it applies ``entry``."""
     cold = ColdKeys(machine)
@@ -133,7 +141,8 @@ class Replicas:
     * ``observed`` runs every command through its Python function, with keyspace notifications and MONITOR on. It
       applies half of the entries one command at a time, as a node does to find out which command of an entry fails.
     * ``follower`` discards the replies to pipelines. Before each entry that the fuzz case marks with a fault, its state
-      is replaced with another replica's snapshot, either as after a restart or in place.
+      is replaced with another replica's snapshot, either as after a restart or in place. It gets most transactions
+      as RAFT.GROUP.
     * ``tiered`` works like the leader, but from cluster version 8 on all its values are spilled after every entry and
       read. It is replaced like the follower, and has keyspace notifications on for a third of the entries.
 
@@ -174,7 +183,8 @@ class Replicas:
         raw = b"".join(expected)
         check_replies(_ABORT_REPLIES.sub(b"", raw) if self._has_aborted else raw, integers=step.version >= V4)
         check_equal("the leader replies differently", expected, _apply_as_leader(self.leader, step, entry, proto))
-        for (group, result), reply in zip(_apply(self.follower, step, entry), expected, strict=True):
+        nested = step._replace(groups=[*map(_nested, step.groups)]) if self._may_nest(step) else step
+        for (group, result), reply in zip(_apply(self.follower, nested, nested.entry()), expected, strict=True):
             if not _is_pipeline(group):
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
         self._tier.forget_reads(expected=_prefetched(self.tiered, entry))
@@ -198,6 +208,9 @@ class Replicas:
         for database in self.leader.keyspace.databases:
             if database.ledger is not None and not database.is_copy:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
+
+    def _may_nest(self, step: Step) -> bool:
+        return step.version == LATEST and not self._has_aborted and step.position % 3 > 0
 
     def _build_indexes(self, index: int) -> None:
         advance_builds(self.observed, 1 << 30)

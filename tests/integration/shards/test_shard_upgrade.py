@@ -11,6 +11,7 @@ import pytest
 from chaos.cluster import wait_until
 from raftkv.admin.children import search_path
 from raftkv.client import RaftKV
+from raftkv.protocol.encoder import encode_commands
 from tests.integration.conftest import wait_for_version
 from tests.integration.consensus.test_previous_release import LIBRARY, held_back, save
 from tests.integration.consensus.test_upgrades import lead, version
@@ -94,6 +95,12 @@ def test_scripts_keep_to_their_declared_keys_until_every_shard_is_upgraded(make_
         assert "rolled back" in proxy.call("EVAL", text, 1, a, b)
         assert "upgrade all shards" in proxy.call("EVAL", text, 2, a, b, "third")
         assert proxy.request("MGET", a, b) == [b"1", b"1"]
+        for key in a, b:  # a transaction that arrives whole cannot share a batch on the old shard
+            assert proxy.request("WATCH", key) == "OK"
+            proxy.send(encode_commands([[b"MULTI"], [b"APPEND", key.encode(), b""], [b"EXEC"]]))
+            assert [proxy.read() for _ in range(3)] == ["OK", "QUEUED", [1]]
+            proxy.send(encode_commands([[b"MULTI"], [b"APPEND", key.encode(), b""], [b"EXEC"]]))
+            assert [proxy.read() for _ in range(3)] == ["OK", "QUEUED", [1]]
         check_search_with_an_old_shard(sharded, proxy)
         releases.restart(old, 0, CURRENT)
         wait_for_version(old)
