@@ -1,6 +1,6 @@
 """Lets a member sleep longer between ticks, and skip most of them while its group is idle.
 
-Replicating entries needs no tick. So unless something else is in progress, a member's timer fires only when a heartbeat
+Entries and reads need no tick. So unless something else is in progress, a member's timer fires only when a heartbeat
 or an election is due. After a second without any change or new entry, a member also *rests*, unless it is a leader with
 learners:
 
@@ -42,7 +42,7 @@ class IdleDetector:
         """The current interval between heartbeats."""
 
     def on_tick(self, *, was_changed: bool, is_busy: bool) -> None:
-        """Update the state after a full tick. ``is_busy`` says whether anything besides log entries is in progress."""
+        """Update the state after a full tick. ``is_busy`` says whether anything besides entries and reads is in progress."""
         core, now = self._core, self._core.monotonic()
         has_grown, self._last_index = core.log.last_index != self._last_index, core.log.last_index
         self._is_busy = is_busy

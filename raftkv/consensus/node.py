@@ -57,8 +57,8 @@ from raftkv.versions import (
 )
 
 TICKS_PER_HEARTBEAT: Final = 5
-"""How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
-heartbeat interval (:mod:`raftkv.consensus.idle`).
+"""How often a member ticks while an election or a snapshot is in progress, and how often a leader looks for late
+ReadIndex rounds. Otherwise a member ticks at most once per heartbeat interval (:mod:`raftkv.consensus.idle`).
 """
 SHARED_WAKE_UP_SLACK_S: Final = 0.005
 """How long a resting leader's timer waits for another timer of the same period, which drifts."""
@@ -86,7 +86,7 @@ class RaftNode:
     on_log_failed: Callable[[Exception], None] | None = None
     """Called once, after the replica has stopped because its log cannot be written."""
     _reported_attempt = 0.0
-    _tick_scheduled = _is_idle = _stopped = False
+    _tick_scheduled = _has_round_timer = _is_idle = _stopped = False
 
     def __init__(
         self,
@@ -178,7 +178,7 @@ class RaftNode:
         self._set_members()
         self.replica.on_leader_change = self._on_leader_change
         self.replica.replication.on_flush_due = self._start_flush_timer
-        self.replica.reads.on_remote_request = self._tick_often
+        self.replica.reads.on_round = self._start_round_timer
         self.replica.reads.on_pause = self._start_read_timer
         self.replica.reads.supports_follower_reads = lambda peer: self.supports(peer, PLACEMENT)
         self.replica.snapshots.on_written = self._on_snapshot
@@ -280,6 +280,18 @@ class RaftNode:
     def _start_read_timer(self, delay_s: float) -> None:
         assert self._loop is not None  # the node has started
         self._loop.call_later(delay_s, self.replica.reads.resume)
+
+    def _start_round_timer(self) -> None:
+        if not self._has_round_timer and self._loop is not None:
+            self._has_round_timer = True
+            self._loop.call_later(self._timing.heartbeat_s / TICKS_PER_HEARTBEAT, self._on_round_timer)
+
+    def _on_round_timer(self) -> None:
+        """Repeat the probes that a follower has not answered. That needs no full tick, which costs as much as a round."""
+        self._has_round_timer = False
+        if self.replica.core.is_leader and not (self._stopped or self.replica.reads.idle):
+            self._start_round_timer()
+            self.replica.reads.tick()
 
     def _wake_from_thread(self) -> None:
         if self._loop is not None:
@@ -465,8 +477,6 @@ class RaftNode:
         replica.reads.barrier(done)
         if replica.reads.has_work and self._loop is not None:
             self._loop.call_soon(self.advance)  # not at once, because the caller may be a callback of the replica
-        if self._is_idle:
-            self._start_timer()  # a tick repeats the probe if a follower does not answer
 
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         repairing = self.replica.membership.repairing

@@ -332,7 +332,7 @@ class Replica:
         self._finish_step()
         waits_for_disk = self.snapshots.is_pending or self.snapshots.sender.waits_for_disk or core.engine.is_held
         is_busy = waits_for_disk or self.transfer.target or core.apply_paused
-        self.idle.on_tick(was_changed=was_changed, is_busy=bool(is_busy or not (self.reads.idle and self.leader_id)))
+        self.idle.on_tick(was_changed=was_changed, is_busy=bool(is_busy or not self.leader_id))
 
     def rest(self) -> bool:
         """Stand in for a periodic :meth:`tick` while the group is idle, by sending only the heartbeats that are due.
@@ -496,9 +496,9 @@ class Replica:
         ):
             self.reads.on_probe(peer, message)
 
-    def _on_remote_read(self, peer: str) -> None:
+    def _on_remote_read(self, peer: str, commit: int) -> None:
         try:
-            self.replication.on_read_request(peer)  # may read older entries from the disk
+            self.replication.on_read_request(peer, commit)  # may read older entries from the disk
         except Exception as error:  # noqa: BLE001 -- halts the node
             self._halt(error)
 

@@ -367,15 +367,18 @@ class Replication:
         if due < math.inf:
             self.plan_flush(due - now)
 
-    def on_read_request(self, peer: str) -> None:
+    def on_read_request(self, peer: str, commit: int = 0) -> None:
         """Send ``peer`` all entries and the commit index now, and hold nothing back for a while. It has asked for a
-        read index, and its reads wait until it has applied that index.
+        read index, and its reads wait until it has applied that index. The reply itself commits the entries up to
+        ``commit``, if ``peer`` holds them.
         """
         core, progress = self._core, self.progress.get(peer)
         if progress is None or not core.is_leader or self._term != core.term:
             return
         now = core.monotonic()
         progress.hold_until, progress.reading_until = 0.0, now + core.timing.heartbeat_s
+        if progress.sent_commit < commit <= progress.match_index:
+            progress.sent_commit = commit
         if self._accepts_entries(peer, progress):
             self._send(peer, progress, now)
             if progress.sent_commit < core.committed and not progress.probing and self._may_notify(peer, progress):

@@ -102,10 +102,10 @@ class ReadIndex:
         self.rounds_total = 0
         self.has_work = False
         """Whether :meth:`pump` may have something to do: a round has ended, or reads wait for a commit or an apply."""
-        self.on_remote_request: Callable[[], None] = lambda: None
-        """Called when a follower's request for a read index may need a round."""
-        self.on_remote_read: Callable[[str], None] = lambda _peer: None
-        """Called when a follower is about to be sent a read index."""
+        self.on_round: Callable[[], None] = lambda: None
+        """Called when a round begins to wait for replies. :meth:`tick` should then be called often, until :attr:`idle`."""
+        self.on_remote_read: Callable[[str, int], None] = lambda _peer, _commit: None
+        """Called when a follower is about to be sent a read index, with the commit index that this tells it, or 0."""
         self.after_input: Callable[[Callable[[], None]], object] = lambda work: work()
         """Runs a function after the reads that have already arrived have asked for their barriers."""
         self.on_pause: Callable[[float], object] = lambda _delay_s: None
@@ -246,6 +246,8 @@ class ReadIndex:
         self._waiting = []
         self._probe(number, self._first_probed())
         self._confirm(number, started)
+        if self._rounds:
+            self.on_round()
 
     def _first_probed(self) -> list[str]:
         return self._probe_order[: (len(self._core.peers) + 1) // 2]
@@ -403,15 +405,15 @@ class ReadIndex:
         core = self._core
 
         def reply(now_ms: int, error: RaftKVError | None) -> None:
-            self.on_remote_read(peer)
-            self._reply(peer, message, 0 if error is not None else core.applied, now_ms)
+            index = 0 if error is not None else core.applied
+            self.on_remote_read(peer, index if type(message) is FollowerReadRequest else 0)
+            self._reply(peer, message, index, now_ms)
 
         if type(message) is FollowerReadRequest and confirms_leader(core, peer, message.term):
             core.count("follower_reads")
             self._when_applied(core.committed, core.wall_ms(), reply)
         elif core.is_leader:
             self.barrier(reply)
-            self.on_remote_request()
         else:
             self._reply(peer, message, 0, 0)
 

@@ -29,11 +29,8 @@ def test_an_idle_follower_waits_a_heartbeat_interval_but_not_past_its_election_t
     assert idle_s(follower) == pytest.approx(heartbeat_s / 4)
 
 
-def test_a_member_with_a_read_or_snapshot_in_progress_does_not_wait(trio):
+def test_a_member_with_a_snapshot_in_progress_does_not_wait(trio):
     leader = trio.replica()
-    leader.reads.barrier(lambda _now_ms, _error: None)
-    assert idle_s(leader) == 0
-    trio.run("settle")
     assert idle_s(leader) > 0
     leader.take_snapshot()
     assert idle_s(leader) == 0

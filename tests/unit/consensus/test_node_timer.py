@@ -7,7 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.consensus.node import TICKS_PER_HEARTBEAT, RaftNode
-from raftkv.consensus.transport.messages import FollowerReadRequest, ReadIndexRequest
+from raftkv.consensus.transport.messages import (
+    AppendEntries,
+    FollowerReadRequest,
+    ReadIndexRequest,
+    ReadProbe,
+    ReadProbeAck,
+)
 from raftkv.versions import V9, V10
 
 
@@ -29,10 +35,45 @@ def connected(replica, *, peer_version=V10, round_trips=()):
     return node, timers
 
 
-def test_a_read_index_request_shortens_the_wait_for_the_next_tick(trio):
+def probed(trio):
+    return [flight.target for flight in trio.script.stage.network.flights if type(flight.message) is ReadProbe]
+
+
+def test_a_timer_repeats_a_late_probe_and_stops_once_no_read_waits(trio):
     node, timers = connected(trio.replica())
     node.links.on_message("n3", ReadIndexRequest(1))
-    assert [delay_s for delay_s, _ in timers] == [node._timing.heartbeat_s / TICKS_PER_HEARTBEAT]
+    delay_s, callback = timers.pop()
+    assert (delay_s, timers) == (node._timing.heartbeat_s / TICKS_PER_HEARTBEAT, [])
+    assert probed(trio) == ["n2"]
+    trio.script.stage.members["n1"].clock.now += delay_s
+    callback()
+    assert probed(trio) == ["n2", "n2", "n3"]
+    trio.run("settle")
+    timers.pop()[1]()
+    assert timers == []
+
+
+@pytest.mark.parametrize("node_id", ["n1", "n3"])
+def test_reads_do_not_shorten_the_wait_for_the_next_full_tick(trio, node_id):
+    replica = trio.replica(node_id)
+    before_s = replica.sleep_s()
+    trio.run(f"read {node_id} GET x")
+    replica.tick()
+    assert not replica.reads.idle
+    assert replica.sleep_s() == before_s > 0
+
+
+@pytest.mark.parametrize(("message", "notices"), [(FollowerReadRequest(1, 1), 0), (ReadIndexRequest(1), 1)])
+def test_a_reply_that_commits_the_entries_replaces_the_commit_notice(trio, message, notices):
+    leader, flights = trio.replica(), trio.script.stage.network.flights
+    progress = leader.replication.progress["n3"]
+    progress.sent_commit = leader.core.committed - 1
+    leader.receive("n3", message)
+    for flight in [flight for flight in flights if type(flight.message) is ReadProbe]:
+        leader.receive("n2", ReadProbeAck(flight.message.term, flight.message.round))
+    leader.advance()
+    assert [type(flight.message) for flight in flights].count(AppendEntries) == notices
+    assert progress.sent_commit == leader.core.committed
 
 
 @pytest.mark.parametrize(("version", "kind"), [(V9, ReadIndexRequest), (V10, FollowerReadRequest)])
@@ -46,6 +87,6 @@ def test_a_timer_starts_a_round_that_had_to_pause(trio):
     node, timers = connected(trio.replica(), round_trips={"n2": 0.04, "n3": 0.04})
     trio.run("read n1 GET x", "read n1 GET x")
     assert node.replica.reads.rounds_total == 1
-    ((_, callback),) = timers
+    _round_timer, (_, callback) = timers
     callback()
     assert node.replica.reads.rounds_total == 2

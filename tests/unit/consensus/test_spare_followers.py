@@ -108,6 +108,18 @@ def test_a_follower_that_asks_for_a_read_index_learns_the_commit_index_at_once()
     assert [(peer, message.commit) for peer, message in leader.take()] == [("n3", 11)]
 
 
+def test_a_read_index_tells_the_commit_index_only_to_a_follower_that_holds_the_entries():
+    leader = ThriftyLeader()
+    leader.propose()
+    leader.acknowledge("n2", 12)
+    leader.commit(12)
+    leader.expire_timer()
+    progress = leader.replication.progress["n3"]
+    progress.sent_commit = 11  # the reply may overtake the append in flight
+    leader.replication.on_read_request("n3", 12)
+    assert progress.sent_commit == 11
+
+
 def test_the_timer_runs_until_every_follower_has_all_entries_and_the_commit_index():
     leader = ThriftyLeader()
     leader.propose()

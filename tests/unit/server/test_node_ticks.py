@@ -91,12 +91,9 @@ def idle_node():
     return node, delays
 
 
-@pytest.mark.parametrize("event", [lambda node: node.read_barrier(None), RaftNode._schedule_tick])
-def test_an_idle_node_ticks_often_again_as_soon_as_it_has_work(event):
+def test_an_idle_node_ticks_often_again_as_soon_as_it_has_work():
     node, delays = idle_node()
-    node.replica.core.is_leader = True
-    node.replica.reads = SimpleNamespace(barrier=lambda _done: None, has_work=False)
-    event(node)
+    node._schedule_tick()
     assert delays == [TIMING.heartbeat_s / TICKS_PER_HEARTBEAT]
 
 
