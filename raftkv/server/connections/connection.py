@@ -11,10 +11,8 @@ A command that replies later (WAIT, EXEC, ...) suspends the connection until it 
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias, cast
@@ -23,7 +21,6 @@ from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, WRITE, Lane, ScannedGroup
 from raftkv.machine.results import EncodedReplies
-from raftkv.platform.sockets import set_low_latency
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import OBJECT_BYTES, RequestParser
 from raftkv.protocol.replies import Raw, Reply
@@ -197,9 +194,6 @@ class Connection(asyncio.Protocol):
 
     def _accept(self) -> None:
         node, transport = self.node, self.transport
-        raw: socket.socket | None = transport.get_extra_info("socket")
-        if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
-            set_low_latency(raw)
         self.transport.set_write_buffer_limits(high=node.settings.client_output_buffer_limit)
         now, (address, user) = node.clock.monotonic(), self._identity()
         self.client = self.output.client = Client(
@@ -232,8 +226,10 @@ class Connection(asyncio.Protocol):
             self.close()
             return
         node.clients.add(self.client)
+        if self.client.authenticated:  # nothing has been parsed, so there is nothing to parse again
+            self.parser.limits, self._auth_limits = limits_of(self._settings, unauthenticated=False), False
         self.select_paths()
-        if raw is not None:
+        if transport.get_extra_info("socket") is not None:
             asyncio.get_running_loop().call_soon(node.batch_reader.add, self)  # once the transport has begun to read
 
     def _identity(self) -> tuple[str, str]:
@@ -678,7 +674,7 @@ class Connection(asyncio.Protocol):
 
     def _update_limits(self) -> None:
         self._settings = settings = self.node.settings
-        self.parser.limits = replace(limits_of(settings), unauthenticated=self.parser.limits.unauthenticated)
+        self.parser.limits = limits_of(settings, unauthenticated=self.parser.limits.unauthenticated)
         if not self.transport.is_closing():
             self.transport.set_write_buffer_limits(high=settings.client_output_buffer_limit)
 

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from raftkv.config import Settings
+from raftkv.platform.sockets import set_low_latency
 from raftkv.protocol.parser import Limits
 from raftkv.server.access import AccessControl
 from raftkv.server.client_state import Client, ClientRegistry
@@ -31,12 +33,15 @@ TLS_REQUIRED_REPLY: Final = (
 )
 
 
-def limits_of(settings: Settings) -> Limits:
-    """Return the parser limits for a new, not yet authenticated connection."""
-    return Limits(
+_limits: Final = lru_cache(maxsize=4)(Limits)
+
+
+def limits_of(settings: Settings, *, unauthenticated: bool = True) -> Limits:
+    """Return the parser limits for a connection, by default for one that has not authenticated yet."""
+    return _limits(
         bulk=settings.proto_max_bulk_len,
         query_buffer=settings.client_query_buffer_limit,
-        unauthenticated=True,
+        unauthenticated=unauthenticated,
         request=settings.max_request_bytes,
     )
 
@@ -80,6 +85,8 @@ class ClientListener:
         self._server = await asyncio.get_running_loop().create_server(
             self._accept, listening_hosts(host), port, backlog=self.settings.tcp_backlog, reuse_address=True
         )
+        for listening in self._server.sockets:
+            set_low_latency(listening)  # accepted sockets inherit the options
 
     def open(self, serve: Callable[[Client | None], asyncio.Protocol], has_database: Callable[[int], bool]) -> None:
         """Start serving, once recovery has finished.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from contextlib import suppress
 from unittest import mock
@@ -96,6 +97,19 @@ def test_every_command_gets_a_loading_reply_in_order():
         assert await reader.readexactly(2 * len(LOADING)) == 2 * LOADING
         writer.write(b"EC\r\n")
         assert await reader.readexactly(len(LOADING)) == LOADING
+        writer.close()
+
+    run(scenario)
+
+
+def test_a_client_socket_has_keepalive_probes_and_no_nagle_delay():
+    async def scenario(listener, connect):
+        reader, writer = await connect()
+        writer.write(b"PING\r\n")
+        await reader.readline()
+        (accepted,) = [client.transport.get_extra_info("socket") for client in listener.loading_clients]
+        assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
         writer.close()
 
     run(scenario)
