@@ -9,10 +9,11 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from heapq import merge
 from itertools import islice
 from typing import Final
+
+from msgspec import Struct
 
 from raftkv.commands.registry import Argv
 
@@ -26,6 +27,7 @@ CONSOLE_ENTRIES_MAX: Final = 16
 _REDACTED: Final = b"(redacted)"
 _WRAPPERS: Final[dict[tuple[bytes, ...], int]] = {(b"acl", b"dryrun"): 3, (b"raft.session", b"run"): 5}
 """Commands that wrap another command, with the position at which the wrapped command starts."""
+_MAY_HOLD_SECRETS: Final = frozenset({b"acl", b"auth", b"config", b"hello", b"migrate", b"raft.session"})
 _PLAIN_RULE: Final = re.compile(
     rb"(?i)[-+~%&(][^<>]*|\)|(on|off|nopass|role:\w+|(all|no|reset|clear)(pass|keys|channels|commands|selectors)?)\)?"
 )
@@ -35,8 +37,7 @@ _SECRET_SETTINGS: Final = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class SlowEntry:
+class SlowEntry(Struct, frozen=True):
     """One slow command."""
 
     id: int
@@ -99,6 +100,8 @@ class Slowlog:
 
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
     """Return ``argv`` with the passwords of AUTH, ACL SETUSER, HELLO, MIGRATE and CONFIG SET redacted."""
+    if argv[0].lower() not in _MAY_HOLD_SECRETS:
+        return argv
     start = 0
     while (more := _WRAPPERS.get(tuple(map(bytes.lower, argv[start : start + 2])))) and start + more < len(argv):
         start += more
@@ -124,12 +127,10 @@ def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
 def shortened(argv: Sequence[bytes]) -> tuple[bytes, ...]:
     """Truncate to ARGUMENTS_MAX arguments of ARGUMENT_BYTES_MAX bytes, noting the omissions as Redis does."""
     if len(argv) <= ARGUMENTS_MAX:
-        return tuple(_cut(word) for word in argv)
+        return tuple([bytes(word) if len(word) <= ARGUMENT_BYTES_MAX else _cut(word) for word in argv])
     kept = ARGUMENTS_MAX - 1
-    return (*(_cut(word) for word in argv[:kept]), b"... (%d more arguments)" % (len(argv) - kept))
+    return (*shortened(argv[:kept]), b"... (%d more arguments)" % (len(argv) - kept))
 
 
 def _cut(word: bytes) -> bytes:
-    if len(word) <= ARGUMENT_BYTES_MAX:
-        return bytes(word)
     return bytes(word[:ARGUMENT_BYTES_MAX]) + b"... (%d more bytes)" % (len(word) - ARGUMENT_BYTES_MAX)
