@@ -101,7 +101,8 @@ class TransactionRows:
         else:
             commands = parse_commands(raw)
             node.account.record_transaction(client, client.db, commands)
-            _add_row(alone := [], connection, sent, encode([GROUP], 2))
+            alone: list[CommandBatch] = []
+            _add_row(alone, connection, sent, encode([GROUP], 2))
             batch = BatchWithGroups(alone[0], node.settings.client_output_buffer_limit, node.metrics)
             pending = transact(node, client.user, client.db, client.proto, commands, is_multi=True, watches=watches)
             pending.add_done_callback(partial(_coordinated, connection, batch))
@@ -149,7 +150,7 @@ def _add_row(batches: list[CommandBatch], connection: Connection, sent: NestedIn
     state.in_flight, state.last_interaction, state.last_command = True, node.now, "WATCH" if sent.watched else "EXEC"
     state.commands += 1 if sent.watched else sent.count + 2
     node.metrics.bytes_in += len(sent.data) - len(row)  # the batch counts the row as received
-    lane = state.lane or connection.reader.lane(client.db, client.proto)
+    lane = state.lane or connection.reader.lane(client.db, client.proto) or (client.db, client.proto)
     room = BATCH_BYTES - len(row)
     for batch in reversed(batches):
         if (
