@@ -24,7 +24,12 @@ HEARTBEAT_STEPS: Final = 2
 SILENT_STEPS: Final = 10
 DOUBT_STEPS: Final = 3
 FAILED_STEPS: Final = 5
-"""About an election timeout. A false alarm costs only a retry."""
+"""About an election timeout."""
+SLOWNESS: Final = 3
+SLOWNESS_STEPS_MAX: Final = 20
+"""A node gets further steps: SLOWNESS times those of its slowest recent answer, up to this many. Leaving an overloaded
+leader would only add to its load, because the other members pass it the resent writes.
+"""
 
 
 @dataclass(slots=True)
@@ -42,6 +47,7 @@ class Heartbeats:
         self._steps = 0
         self._awaited_since: dict[TunnelTarget, int] = {}
         self._worked_at: dict[TunnelTarget, int] = {}
+        self._extra_steps: dict[TunnelTarget, int] = {}
         self._unanswered: set[TunnelTarget] = set()
         self._proxies: dict[str, _RemoteProxy] = {}
         node.shards.register(HEARTBEAT, self._serve)
@@ -71,24 +77,30 @@ class Heartbeats:
             if missed >= DOUBT_STEPS:
                 others = [other for other in self._node.shards.targets(shard) if other.node_id != target.node_id]
                 wanted.update(others)
-                if missed >= FAILED_STEPS and any(self._steps_since_working(other) < DOUBT_STEPS for other in others):
+                is_overdue = missed >= FAILED_STEPS + self._extra_steps.get(target, 0)
+                if is_overdue and any(self._steps_since_working(other) < DOUBT_STEPS for other in others):
                     failed.add(target)
         self._worked_at = {target: step for target, step in self._worked_at.items() if target in wanted}
+        self._extra_steps = {target: steps for target, steps in self._extra_steps.items() if target in wanted}
         if self._steps % HEARTBEAT_STEPS == 0:
             for target in sorted(wanted - self._unanswered):
                 self._unanswered.add(target)
-                self._node.shards.call_node(target, HEARTBEAT, self._node.run_id, partial(self._answered, target))
+                answered = partial(self._answered, target, self._steps)
+                self._node.shards.call_node(target, HEARTBEAT, self._node.run_id, answered)
         return failed
 
     def _steps_since_working(self, target: TunnelTarget) -> float:
         return self._steps - self._worked_at.get(target, -math.inf)
 
-    def _answered(self, target: TunnelTarget, has_leader: object, error: Exception | None) -> None:
+    def _answered(self, target: TunnelTarget, sent_at: int, has_leader: object, error: Exception | None) -> None:
         self._unanswered.discard(target)
         if has_leader:
             self._worked_at[target] = self._steps
+            extra = min(SLOWNESS * (self._steps - sent_at), SLOWNESS_STEPS_MAX)
+            self._extra_steps[target] = max(extra, self._extra_steps.get(target, 0) - 1)
         elif error is None:  # unlike silence, this answer leaves no doubt
             self._worked_at.pop(target, None)
+            self._extra_steps.pop(target, None)
 
     def _withdraw_from_silent_proxies(self) -> None:
         for proxy in list(self._proxies.values()):

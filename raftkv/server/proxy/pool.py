@@ -2,13 +2,18 @@
 
 A connection is leased for one exchange, or for as long as a client blocks, watches or subscribes. So a slow exchange
 delays no other, and the number of connections follows the load instead of the number of clients.
+
+A lease that finds no idle connection waits in line, for one that is released or for its turn to open one. While connections
+are being released, the pool grows slowly: a shard that is overloaded should not also have to spend its time on handshakes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+import math
+from collections import defaultdict, deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
@@ -30,6 +35,9 @@ DIALS_MAX: Final = 8
 """How many connections to one shard are opened at once. Thousands of handshakes together would all time out, and take
 the peer port's TLS handshakes away from Raft.
 """
+RELEASED_S: Final = 1.0
+CONNECTIONS_PER_DIAL: Final = 64
+"""For RELEASED_S after a release, only one is opened at once, and one more for this many that are open."""
 SUSPECT_S: Final = 10.0
 """For how long a member that has failed is tried last."""
 RETRY_S: Final = 0.1
@@ -38,6 +46,17 @@ GRACE_S: Final = 1.0
 
 Serve: TypeAlias = Callable[[dict[str, Any]], asyncio.Protocol]
 """Returns the far end of a connection to this node's own shard."""
+
+
+@dataclass(slots=True)
+class _Line:
+    """The leases that wait for a connection to one shard."""
+
+    waiters: deque[tuple[Destination, asyncio.Future[Upstream | None]]] = field(default_factory=deque)
+    dials: int = 0
+    released_at: float = -math.inf
+    reached_at: float = 0.0
+    """When a connection was last opened."""
 
 
 class Pool:
@@ -52,9 +71,8 @@ class Pool:
         self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
         self._suspects = Suspects(lambda: node.now, SUSPECT_S)
         self._large = LargeReplies()
-        self._dials: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(DIALS_MAX))
-        self._reached_at: defaultdict[int, float] = defaultdict(float)
-        """When a connection to each shard was last opened."""
+        self._lines: defaultdict[int, _Line] = defaultdict(_Line)
+        self._swept_at = 0.0
 
     def take(self, destination: Destination) -> Upstream | None:
         """Lease an idle connection, if there is one."""
@@ -77,6 +95,13 @@ class Pool:
         elif not upstream.transport.is_closing():
             upstream.since, upstream.is_patient, upstream.is_repeatable = self.node.now, False, False
             self._idle[upstream.destination].append(upstream)
+            line = self._lines[upstream.destination.shard]
+            line.released_at = self.node.now
+            for at, (destination, waiter) in enumerate(line.waiters):
+                if destination == upstream.destination and not waiter.cancelled():
+                    del line.waiters[at]
+                    waiter.set_result(self.take(destination))
+                    break
 
     def avoid(self, node_id: str) -> None:
         """Prefer the other members of a node's shard for a while."""
@@ -95,22 +120,55 @@ class Pool:
     async def _connect(self, destination: Destination) -> Upstream:
         node, shard, now = self.node, destination.shard, self.node.clock.monotonic
         began, timeout_s = now(), node.settings.request_timeout_ms / 1000
-        cause, patience_s = "none of its members answers", CONNECT_S
+        cause, patience_s, line = "none of its members answers", CONNECT_S, self._lines[shard]
         async for _ in Attempts((RETRY_S,), now, asyncio.sleep, began + timeout_s):
-            async with self._dials[shard]:
-                if upstream := self.take(destination):
-                    return upstream
+            if upstream := await self._wait_in_line(destination):
+                return upstream
+            try:
                 # Waiting for a turn is no failure while the shard accepts the connections of others.
-                if now() < max(began, self._reached_at[shard]) + timeout_s:
+                if now() < max(began, line.reached_at) + timeout_s:
                     self._make_room()
                     for target in (None,) if shard == node.shards.number else self._targets(shard):
                         try:
                             return await self._open_to(destination, target, patience_s)
                         except RaftKVError as error:
                             cause = error.message
+            finally:
+                self._end_turn(line)
             node.shards.refresh(shard)
             patience_s = min(2 * patience_s, timeout_s + CONNECT_S)
         raise NoLeaderError(f"the proxy cannot reach shard {shard}: {cause}; the command did not run")
+
+    async def _wait_in_line(self, destination: Destination) -> Upstream | None:
+        """Return an open connection, or else None for a turn to open one, which the caller must end."""
+        line = self._lines[destination.shard]
+        while (upstream := self.take(destination)) is None:
+            waiter: asyncio.Future[Upstream | None] = asyncio.get_running_loop().create_future()
+            line.waiters.append((destination, waiter))
+            self._give_turns(line)
+            try:
+                upstream = await waiter
+            except asyncio.CancelledError:
+                if not waiter.cancelled() and (upstream := waiter.result()):  # it had just been served
+                    self.release(upstream)
+                elif not waiter.cancelled():
+                    self._end_turn(line)
+                raise
+            if upstream is None or not upstream.transport.is_closing():
+                break
+        return upstream
+
+    def _end_turn(self, line: _Line) -> None:
+        line.dials -= 1
+        self._give_turns(line)
+
+    def _give_turns(self, line: _Line) -> None:
+        is_releasing = self.node.now < line.released_at + RELEASED_S
+        limit = min(DIALS_MAX, 1 + len(self._open) // CONNECTIONS_PER_DIAL) if is_releasing else DIALS_MAX
+        while line.waiters and line.dials < limit:
+            if not (waiter := line.waiters.popleft()[1]).cancelled():
+                line.dials += 1
+                waiter.set_result(None)
 
     async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
         node = self.node
@@ -135,7 +193,7 @@ class Pool:
             raise BusyError(f"{upstream.node_id} closed the connection")
         upstream.since, upstream.bytes_max = node.now, node.settings.client_output_buffer_limit
         self._open[upstream] = None
-        self._reached_at[destination.shard] = node.clock.monotonic()
+        self._lines[destination.shard].reached_at = node.clock.monotonic()
         return upstream
 
     async def _dial(self, target: TunnelTarget, request: dict[str, object], patience_s: float) -> asyncio.StreamWriter:
@@ -193,8 +251,9 @@ class Pool:
 
     def _leave_failed_members(self) -> None:
         """End the exchanges that wait for a failed member, if they can be sent to another."""
-        now = self.node.now
-        slow = [item for item in self._open if item.is_busy and item.target is not None and item.since < now]
+        # Under load, some exchange is always in progress. Only one that has lasted a whole step is worth heartbeats.
+        before, self._swept_at = self._swept_at, self.node.now
+        slow = [item for item in self._open if item.is_busy and item.target is not None and item.since < before]
         failed = self.heartbeats.step({item.target: item.destination.shard for item in slow if item.target})
         for node_id in sorted({target.node_id for target in failed}):
             self.avoid(node_id)
