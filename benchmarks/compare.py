@@ -1,7 +1,8 @@
 """``python -m benchmarks.compare`` (= ``make bench``): the same load on raftkv, etcd and Redis, in turn, in one run.
 
 Everything runs on loopback and on one disk. By default it measures the main table, how the cost of a write scales
-with the number of keys, latency across a network, the memory of values, and the CPU time of commands and queues.
+with the number of keys, latency across a network, the memory of values, the CPU time of commands and of
+application workloads, the capacity of shards, and overload.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from typing import Final
 from rich.console import Console
 
 from benchmarks import (
+    applications,
     branches,
+    capacity,
     commands,
     complexity,
     costs,
@@ -32,7 +35,6 @@ from benchmarks import (
     latency,
     members,
     persistence,
-    queues,
     report,
     rounds,
     scaling,
@@ -126,12 +128,13 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "persistence": disk,
     "members": eventual_members,
     "eventual-values": eventual_values.measure,
+    "applications": applications.measure,
+    "capacity": capacity.measure,
     "branches": branches.measure,
     "commands": commands.measure,
     "complexity": complexity.measure,
     "costs": costs.measure,
     "large-database": large_database.measure,
-    "queues": queues.measure,
     "shards": shards.measure,
     "tiering": tiering.measure,
     "timeseries": timeseries.measure,
@@ -140,7 +143,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "vectors": vectors.measure,
 }
 """Parts that are measured once, after the rounds."""
-DEFAULT_PARTS: Final = ("table", "scaling", "latency", "values", "commands", "queues")
+DEFAULT_PARTS: Final = ("table", "scaling", "latency", "values", "commands", "applications", "capacity")
 PARTS: Final = ("table", "scaling", "latency", *rounds.CASES, *SINGLE)
 
 
@@ -192,6 +195,12 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         metavar="SYSTEMS",
         help=f"run the table, latency and the rounds with a subset of {', '.join(SYSTEM_NAMES)}",
     )
+    parser.add_argument(
+        "--workloads",
+        default="",
+        metavar="WORDS",
+        help="in applications and capacity, only the workloads whose name contains one of these words",
+    )
     parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
     parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")
     parser.add_argument("--rounds", type=int, help=f"default {FULL.turns} in table and scaling, else {FULL.rounds}")
@@ -236,7 +245,7 @@ def _positive_numbers(text: str) -> tuple[int, ...]:
 
 
 def _extent(arguments: argparse.Namespace) -> Extent:
-    extent = QUICK if arguments.quick else FULL
+    extent = replace(QUICK if arguments.quick else FULL, words=tuple(arguments.workloads.split(",")))
     if arguments.vectors:
         extent = replace(extent, vectors=arguments.vectors)
     if arguments.rounds:

@@ -94,42 +94,47 @@ COMMAND_GOALS: Final = tuple(
     )
 )
 
-SHARD_CASES: Final = {f"{op.upper()} 50x{pipeline}": (op, pipeline) for op in ("set", "get") for pipeline in (1, 16)}
-"""The operation and pipeline depth of each load in ``benchmarks.shards``."""
+TO_REDIS: Final = "CPU, three nodes : Redis 8.8"
+TO_ONE_SHARD: Final = "CPU, three shards : one"
+BUSIEST: Final = "busiest node, three shards : one"
+ONE_KEY_WORKLOADS: Final = (
+    "Cache, 90% reads",
+    "Values of 100 KB",
+    "Session in MULTI",
+    "WATCH and EXEC",
+    "Lock and unlock",
+    "Connection per request",
+)
+
+CLUSTER_GOALS: Final = (
+    *(
+        Goal(figure, f"applications/{figure}", (), wanted, at_most=True)
+        for figure, wanted in (
+            (f"geometric mean: {TO_REDIS}", 2.0),
+            (f"worst: {TO_REDIS}", 4.0),
+            (f"geometric mean: {TO_ONE_SHARD}", 2.5),
+            (f"worst: {TO_ONE_SHARD}", 6.0),
+            *((f"{workload}: {BUSIEST}", 0.6) for workload in ONE_KEY_WORKLOADS),
+        )
+    ),
+    Goal("capacity, Python client, three shards : one", "capacity/Python client, three shards : one", (), 2.0),
+    Goal("capacity, proxy port, three shards : one", "capacity/proxy port, three shards : one", (), 1.5),
+    Goal("goodput at ten times the load : at saturation, worst", "overload/goodput kept, worst", (), 0.8),
+    Goal("elections under overload", "overload/elections", (), 0.0, at_most=True),
+)
 
 SHARD_GOALS: Final = (
-    *(
-        Goal(f"CPU per {case}, three shards : one", f"shards/{case} CPU, three shards : one", (), 1.1, at_most=True)
-        for case in SHARD_CASES
-    ),
-    *(
-        Goal(f"{case}, proxy port : cluster client", f"shards/{case}, proxy : cluster client", (), 0.6)
-        for case in SHARD_CASES
-    ),
     Goal("rebalance of 1 M keys, errors", "shards/rebalance errors", (), 0.0, at_most=True),
     Goal("rebalance of 1 M keys, p99, ms", "shards/rebalance worst p99 ms", (), 50.0, at_most=True),
     Goal("rebalance of 1 M keys, keys a second", "shards/rebalance lowest keys /s", (), 20_000.0),
 )
 
-ONE_SLOT: Final = "one slot"
-ONE_SHARD: Final = "one shard"
-TWO_SHARDS: Final = "two shards"
-"""Where the two keys of a transaction are. Those on one shard are in different slots."""
-
-TRANSACTION_GOALS: Final = (
-    *(
-        Goal(f"{figure}, two shards : {baseline}", f"transactions/{figure}, two shards : {baseline}", (), *target)
-        for baseline in (ONE_SHARD, ONE_SLOT)
-        for case in ("MULTI", "MSET")
-        for figure, target in ((f"{case} latency", (3.0, True)), (f"{case} throughput", (0.25, False)))
-    ),
-    *(
-        Goal(title, f"transactions/{figure}", (), wanted, at_most=True)
-        for title, figure, wanted in (
-            ("coordinator killed: locks released, seconds", "coordinator killed, longest lock s", 3.0),
-            ("shard down: other keys blocked, not in doubt", "shard down, blocked keys that are not listed", 0.0),
-        )
-    ),
+TRANSACTION_GOALS: Final = tuple(
+    Goal(title, f"transactions/{figure}", (), wanted, at_most=True)
+    for title, figure, wanted in (
+        ("coordinator killed: locks released, seconds", "coordinator killed, longest lock s", 3.0),
+        ("shard down: other keys blocked, not in doubt", "shard down, blocked keys that are not listed", 0.0),
+    )
 )
 
 TIER_GOALS: Final = (
@@ -156,11 +161,6 @@ TIME_SERIES_GOALS: Final = (
     Goal("TS.ADD 50x16 : SET", "timeseries/TS.ADD : SET, 50x16", (), 0.5),
     Goal("time series, bytes per sample", "timeseries/bytes per sample", (), 20.0, at_most=True),
     Goal("TS.RANGE of 100 samples, long series : short", "timeseries/TS.RANGE, long series : short", (), 0.8),
-)
-
-QUEUE_GOALS: Final = tuple(
-    Goal(f"CPU of {case} : Redis 8.8", f"queues/CPU of {case} : Redis 8.8", (), 2.0, at_most=True)
-    for case in (f"{package}, concurrency {clients}" for package in ("BullMQ", "limits") for clients in (1, 32))
 )
 
 NEAR_MS: Final = 2
@@ -306,10 +306,10 @@ GOALS: Final = (
     Goal("leader killed: raftkv : etcd", "raftkv/failover s", ("etcd/failover s",), 1.0, at_most=True),
     *COMMAND_GOALS,
     *COST_GOALS,
+    *CLUSTER_GOALS,
     *SHARD_GOALS,
     *TRANSACTION_GOALS,
     *TIER_GOALS,
-    *QUEUE_GOALS,
     *LATENCY_GOALS,
     *TIME_SERIES_GOALS,
     *(

@@ -1,29 +1,20 @@
-"""Measures what sharding costs: CPU time per command, the proxy port, and rebalancing under load.
-
-Shards that share a few cores cannot show how throughput scales. Loading them all at once also changes the size of their
-batches, and with it the cost of a command. So CPU time is compared with one shard loaded at a time, by the same
-clients and with as many keys as the unsharded cluster.
-"""
+"""Sharded clusters for the benchmarks, and the measurement of rebalancing under load."""
 
 from __future__ import annotations
 
-import statistics
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import cycle
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from benchmarks import tools
-from benchmarks.goals import SHARD_CASES
-from benchmarks.processor import exact_cpu_s
 from benchmarks.run import Run
 from benchmarks.systems import FILL_WITHIN_S, LoadedSystem, RaftKV, wait_until
-from benchmarks.tools import BenchError, Routing, Sample
-from benchmarks.turns import alternate, send_command, verified
+from benchmarks.tools import BenchError, Sample
+from benchmarks.turns import send_command, verified
 from benchmarks.workloads import CLIENTS
 from chaos.shards import ShardedCluster
 from raftkv.admin.topology import free_ports
@@ -32,17 +23,6 @@ SHARDS: Final = 3
 NODES: Final = 3
 REBALANCE_WITHIN_S: Final = 90.0
 POLL_S: Final = 0.1
-
-
-class Cost(NamedTuple):
-    """CPU microseconds per command."""
-
-    leader: float
-    follower: float
-
-    @property
-    def total(self) -> float:
-        return self.leader + (NODES - 1) * self.follower
 
 
 class Shards(LoadedSystem):
@@ -77,9 +57,14 @@ class Shards(LoadedSystem):
         return self.leader_port(0)
 
     @property
-    def proxy_port(self) -> int:
-        """The proxy port of the first shard's leader."""
-        return self.cluster.proxy_ports[0][self.cluster[0].leader()]
+    def proxy_ports(self) -> list[int]:
+        """The proxy ports of all nodes."""
+        return [port for ports in self.cluster.proxy_ports for port in ports]
+
+    def spread(self) -> None:
+        """Add all other groups as shards."""
+        for shard in range(1, self._groups):
+            self.cluster.add(shard)
 
     def fill(self, keys: int) -> None:
         """Write each key once, and wait for the background work that this causes."""
@@ -88,23 +73,6 @@ class Shards(LoadedSystem):
         )
         verified(self, sample)
         self.wait_quiet()
-
-    def turn(self, port: int, routing: Routing, case: str, seconds: float, keys: int) -> Sample:
-        """Run one of :data:`SHARD_CASES`. Raises BenchError if any reply is wrong."""
-        op, pipeline = SHARD_CASES[case]
-        sample = tools.resp(port, op, clients=CLIENTS, pipeline=pipeline, seconds=seconds, keys=keys, routing=routing)
-        return verified(self, sample)
-
-    def cost(self, shard: int, case: str, seconds: float, keys: int) -> Cost:
-        """Load one shard with its own keys, and return the CPU time of its nodes."""
-        group = self.cluster[shard]
-        leader, pids = group.leader(), [pid for pid in group.pids if pid is not None]
-        before = [exact_cpu_s(pid) for pid in pids]
-        commands = self.turn(group.ports[leader], "shard", case, seconds, keys).commands
-        used = [(exact_cpu_s(pid) - was) * 1e6 / commands for pid, was in zip(pids, before, strict=True)]
-        if group.leader() != leader:
-            raise BenchError("the leader changed, so the measurement is invalid")
-        return Cost(used.pop(leader), statistics.mean(used))
 
     def rebalance(self, shard: int) -> float:
         """Add a shard, and return the keys that it received per second, including the time for planning."""
@@ -123,14 +91,12 @@ class Shards(LoadedSystem):
         return int(status["shards"][shard]["keys"]) / (time.monotonic() - began)
 
 
-def cost_figures(case: str, one: Sequence[Cost], three: Sequence[Cost]) -> dict[str, list[float]]:
-    """Return the figures of a case from its costs in each round."""
-    figures = {f"{case} CPU, three shards : one": [b.total / a.total for a, b in zip(one, three, strict=True)]}
-    for name, costs in (("one shard", one), ("three shards", three)):
-        figures[f"{case} leader us, {name}"] = [cost.leader for cost in costs]
-        figures[f"{case} follower us, {name}"] = [cost.follower for cost in costs]
-    figures[f"{case} /s, extrapolated to a core per node"] = [SHARDS * 1e6 / max(cost) for cost in three]
-    return figures
+@contextmanager
+def one_and_three(directory: Path) -> Iterator[tuple[Shards, Shards]]:
+    """Run an unsharded cluster and one of three shards."""
+    with Shards(directory, 1) as one, Shards(directory, SHARDS) as three:
+        three.spread()
+        yield one, three
 
 
 def rebalance_figures(rates: Sequence[float], samples: Sequence[Sample]) -> dict[str, float]:
@@ -141,49 +107,6 @@ def rebalance_figures(rates: Sequence[float], samples: Sequence[Sample]) -> dict
         "rebalance longest request ms": max(sample.max_ms or 0.0 for sample in samples),
         "rebalance lowest keys /s": min(rates),
     }
-
-
-def _record(run: Run, figures: Mapping[str, list[float]]) -> None:
-    for name, values in figures.items():
-        run.figures(f"{Shards.name}/{name}", values)
-
-
-def compare_costs(run: Run, one: Shards, three: Shards, keys: int) -> None:
-    """Compare an unsharded cluster of ``keys`` keys with each shard in turn."""
-    seconds, shards = run.extent.turn_s, cycle(range(SHARDS))
-    for case in SHARD_CASES:
-        turns = {
-            "one": partial(one.cost, 0, case, seconds, keys),
-            "three": partial(lambda case: three.cost(next(shards), case, seconds, SHARDS * keys), case),
-        }
-        _record(run, cost_figures(case, **alternate(turns, 2 * run.extent.turns)))
-
-
-def compare_proxy(run: Run, system: Shards, keys: int) -> None:
-    """Compare plain clients on one proxy port with as many cluster clients."""
-    seconds = run.extent.turn_s
-    for case in SHARD_CASES:
-        turns = {
-            "cluster client": partial(system.turn, system.port, "cluster", case, seconds, keys),
-            "proxy": partial(system.turn, system.proxy_port, "none", case, seconds, keys),
-        }
-        found = alternate(turns, run.extent.turns)
-        rates = {f"{case} /s, {name}": [sample.per_second for sample in samples] for name, samples in found.items()}
-        ratios = [proxy / direct for direct, proxy in zip(*rates.values(), strict=True)]
-        _record(run, rates | {f"{case}, proxy : cluster client": ratios})
-
-
-def steady_state(run: Run) -> None:
-    """Measure three shards between which nothing moves."""
-    keys = run.extent.memory_keys // 10
-    with Shards(run.directory, SHARDS) as three:
-        for shard in range(1, SHARDS):
-            three.cluster.add(shard)
-        three.fill(SHARDS * keys)
-        with Shards(run.directory, 1) as one:
-            one.fill(keys)
-            compare_costs(run, one, three, keys)
-        compare_proxy(run, three, SHARDS * keys)
 
 
 def rebalancing(run: Run) -> None:
@@ -225,6 +148,5 @@ def _load(run: Run, system: Shards, title: str) -> Iterator[list[Sample]]:
 
 
 def measure(run: Run) -> None:
-    """Run both measurements, each on new clusters."""
-    run.attempt("three shards against one", partial(steady_state, run))
+    """Measure rebalancing on a new cluster."""
     run.attempt("rebalancing", partial(rebalancing, run))

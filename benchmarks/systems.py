@@ -210,7 +210,8 @@ class LoadedSystem(System):
         before = [exact_cpu_s(pid) for pid in pids]
         time.sleep(QUIET_WINDOW_S)
         used_s = max(exact_cpu_s(pid) - was for pid, was in zip(pids, before, strict=True))
-        return used_s < QUIET_SHARE * QUIET_WINDOW_S and not children(pids)
+        is_preparing = any(self.directory.rglob(f"*{PREPARATION_SUFFIX}"))
+        return used_s < QUIET_SHARE * QUIET_WINDOW_S and not children(pids) and not is_preparing
 
     def wait_quiet(self) -> None:
         """Wait until replication and background work, such as a snapshot, have ended."""
@@ -436,9 +437,6 @@ class RaftKV(LoadedSystem):
 
     def pids(self) -> list[int]:
         return [self.pid(node) for node in self.cluster.running]
-
-    def _is_quiet(self) -> bool:
-        return super()._is_quiet() and not any(self.directory.rglob(f"*{PREPARATION_SUFFIX}"))
 
     def info(self, node: int, section: str) -> dict[str, str]:
         """Return the fields of a section of a node's INFO."""

@@ -29,9 +29,9 @@ _ETCDBENCH: Final = re.compile(
 _REFUSED: Final = "Error from server: "
 """The prefix that redis-benchmark prints before it exits on an error reply."""
 
-Routing = Literal["none", "cluster", "shard"]
-"""Send everything to one port, route by slot as a cluster client does, or use only the keys that the port owns."""
-_ROUTING: Final = {"none": (), "cluster": ("-C",), "shard": ("-O",)}
+Routing = Literal["none", "cluster"]
+"""Send everything to one port, or route by slot as a cluster client does."""
+_ROUTING: Final = {"none": (), "cluster": ("-C",)}
 
 
 class LoadOptions(TypedDict, total=False):

@@ -1,8 +1,4 @@
-"""Measures transactions across shards through the proxy port: their cost, and what a failure blocks.
-
-A transaction on two shards is compared with the same one in two slots of one shard, and in one slot. The latter takes the
-proxy's ordinary path, without a coordinator. The client's node is in none of these shards, so every case crosses the network.
-"""
+"""Measures which keys stay locked, and for how long, if a failure interrupts transactions across shards."""
 
 from __future__ import annotations
 
@@ -12,14 +8,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import count, islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 from benchmarks import tools
-from benchmarks.goals import ONE_SHARD, ONE_SLOT, TWO_SHARDS
 from benchmarks.run import Run
 from benchmarks.shards import SHARDS, Shards
 from benchmarks.tools import BenchError, Sample
-from benchmarks.turns import alternate, send_command, verified
+from benchmarks.turns import send_command
 from benchmarks.workloads import CLIENTS
 from chaos.shards import slot_of
 from raftkv.admin.connection import Connection, ReplyError
@@ -43,103 +38,32 @@ TRIES: Final = 5
 Pair: TypeAlias = tuple[str, str]
 
 
-class Case(NamedTuple):
-    """A request for the keys ``{0}`` and ``{1}``, and how its last reply begins."""
+def choose_pairs(owners: Sequence[int]) -> list[Pair]:
+    """Return pairs of a key of the participant and one of the decider. ``owners`` has the shard of each slot."""
 
-    line: str
-    expect: str
+    def keys_of(shard: int) -> Iterator[str]:
+        return islice((key for number in count() if owners[slot_of(key := f"key{number}")] == shard), PAIRS)
 
-
-CASES: Final = {
-    "MULTI": Case(f"MULTI; SET {{0}} {VALUE}; SET {{1}} {VALUE}; EXEC", "*2\r\n+OK\r\n+OK\r\n"),
-    "MSET": Case(f"MSET {{0}} {VALUE} {{1}} {VALUE}", "+OK\r\n"),
-    "MGET": Case("MGET {0} {1}", f"*2\r\n${len(VALUE)}\r\n{VALUE}\r\n${len(VALUE)}\r\n"),
-    "LMOVE and back": Case(
-        "LMOVE {0}:list {1}:list LEFT RIGHT; LMOVE {1}:list {0}:list RIGHT LEFT", f"${len(VALUE)}\r\n"
-    ),
-}
-FILL: Final = Case(f"MSET {{0}} {VALUE} {{1}} {VALUE}; RPUSH {{0}}:list {VALUE}", ":")
-
-
-def choose_pairs(owners: Sequence[int], first: int, second: int) -> dict[str, list[Pair]]:
-    """Return pairs of keys for each placement. ``owners`` has the shard of each slot. A key's suffix keeps its slot."""
-
-    def keys_of(shard: int, prefix: str) -> Iterator[str]:
-        keys = (f"{{{prefix}{number}}}" for number in count())
-        return (key for key in keys if owners[slot_of(key)] == shard)
-
-    def pairs(prefix: str, one: int, other: int) -> list[Pair]:
-        found = zip(keys_of(one, f"{prefix}a"), keys_of(other, f"{prefix}b"), strict=True)
-        return [*islice(((a, b) for a, b in found if slot_of(a) != slot_of(b)), PAIRS)]
-
-    return {
-        ONE_SLOT: [(f"{key}a", f"{key}b") for key in islice(keys_of(second, "slot"), PAIRS)],
-        ONE_SHARD: pairs("shard", second, second),
-        TWO_SHARDS: pairs("two", first, second),
-    }
-
-
-def comparison(
-    case: str, alone: Mapping[str, list[Sample]], many: Mapping[str, list[Sample]]
-) -> dict[str, list[float]]:
-    """Return the figures of a case from each round's samples by placement, for one client and for many."""
-    latencies = {placement: [sample.p50_ms for sample in samples] for placement, samples in alone.items()}
-    rates = {placement: [sample.per_second for sample in samples] for placement, samples in many.items()}
-    figures: dict[str, list[float]] = {}
-    for name, unit, found in (("latency", "ms", latencies), ("throughput", "/s", rates)):
-        figures |= {f"{case} {name} {unit}, {placement}": values for placement, values in found.items()}
-        for baseline in (ONE_SHARD, ONE_SLOT):
-            ratios = [two / one for two, one in zip(found[TWO_SHARDS], found[baseline], strict=True)]
-            figures[f"{case} {name}, {TWO_SHARDS} : {baseline}"] = ratios
-    return figures
+    return [*zip(keys_of(PARTICIPANT), keys_of(DECIDER), strict=True)]
 
 
 class Loads:
-    """Sends requests for pairs of keys to three shards."""
+    """Writes pairs of keys on two of three shards."""
 
     def __init__(self, system: Shards) -> None:
         self.system = system
-        self.pairs = choose_pairs(system.cluster.assert_one_owner_per_slot(), PARTICIPANT, DECIDER)
-        for pairs in self.pairs.values():
-            options = self._options(FILL, pairs, 1)
-            options["requests"] = options["pipeline"] = len(pairs)
-            verified(system, tools.resp(system.proxy_port, "set", seconds=tools.SLACK_S, keys=1, **options))
-
-    def _options(self, case: Case, pairs: Sequence[Pair], clients: int) -> tools.LoadOptions:
-        lines = self.system.directory / "requests.txt"
-        lines.write_text("".join(f"{case.line.format(*pair)}\n" for pair in pairs))
-        return {"clients": clients, "lines": lines, "expect": case.expect}
-
-    def turn(self, case: Case, pairs: Sequence[Pair], clients: int, seconds: float) -> Sample:
-        """Raises BenchError if any reply is wrong."""
-        options = self._options(case, pairs, clients)
-        return verified(self.system, tools.resp(self.system.proxy_port, "set", seconds=seconds, keys=1, **options))
+        self.pairs = choose_pairs(system.cluster.assert_one_owner_per_slot())
+        self._lines = system.directory / "requests.txt"
+        self._lines.write_text("".join(f"MSET {first} {VALUE} {second} {VALUE}\n" for first, second in self.pairs))
 
     def in_background(self, port: int) -> AbstractContextManager[Callable[[], Sample]]:
-        """Write on two shards through ``port``, whatever the replies."""
-        options = self._options(CASES["MSET"], self.pairs[TWO_SHARDS], CLIENTS)
-        return tools.background_resp(port, "set", seconds=tools.SLACK_S, keys=1, **options)
+        """Write through ``port``, whatever the replies."""
+        return tools.background_resp(port, "set", seconds=tools.SLACK_S, keys=1, clients=CLIENTS, lines=self._lines)
 
 
 def _record(run: Run, figures: Mapping[str, list[float]]) -> None:
     for name, values in figures.items():
         run.figures(f"{NAME}/{name}", values)
-
-
-def compare_placements(run: Run, loads: Loads) -> None:
-    """Run each case with one client and with many, and then let all clients write the same two keys."""
-    rounds, seconds = run.extent.turns, run.extent.turn_s
-
-    def samples(case: Case, clients: int, pairs_max: int = PAIRS) -> dict[str, list[Sample]]:
-        turns = {
-            name: partial(loads.turn, case, pairs[:pairs_max], clients, seconds) for name, pairs in loads.pairs.items()
-        }
-        return alternate(turns, rounds)
-
-    for name, case in CASES.items():
-        _record(run, comparison(name, samples(case, 1), samples(case, CLIENTS)))
-    for placement, found in samples(CASES["MSET"], CLIENTS, 1).items():
-        _record(run, {f"contended MSET /s, {placement}": [sample.per_second for sample in found]})
 
 
 def _recovered(system: Shards) -> int:
@@ -153,7 +77,7 @@ def _recovered(system: Shards) -> int:
 def lock_time(loads: Loads, shard: int) -> float:
     """Kill a shard's leader while it coordinates, and return the seconds until all of its keys have been written again."""
     system, cluster = loads.system, loads.system.cluster
-    words = [word for pair in loads.pairs[TWO_SHARDS] for key in pair for word in (key, VALUE)]
+    words = [word for pair in loads.pairs for key in pair for word in (key, VALUE)]
     for _ in range(TRIES):
         victim, survivor = cluster[shard].leader(), cluster.proxy_ports[0][cluster[0].follower()]
         before = 0 if shard == PARTICIPANT else _recovered(system)
@@ -188,9 +112,9 @@ def _is_served(port: int, key: str) -> bool:
 def lose_quorum(run: Run, loads: Loads) -> None:
     """Kill a majority of the decider under load, and write to each of the participant's keys that is not in doubt."""
     system, cluster = loads.system, loads.system.cluster
-    keys = [key for key, _ in loads.pairs[TWO_SHARDS]]
+    keys = [key for key, _ in loads.pairs]
     for _ in range(TRIES):
-        port = system.proxy_port
+        port = system.proxy_ports[0]
         with loads.in_background(port):
             time.sleep(LOAD_S)
             cluster[DECIDER].kill(cluster[DECIDER].leader(), cluster[DECIDER].follower())
@@ -207,11 +131,10 @@ def lose_quorum(run: Run, loads: Loads) -> None:
 
 def _measure(run: Run) -> None:
     with Shards(run.directory / NAME, SHARDS) as system:
-        for shard in range(1, SHARDS):
-            system.cluster.add(shard)
+        system.spread()
         loads = Loads(system)
         system.wait_quiet()
-        for part in (compare_placements, kill_coordinators, lose_quorum):
+        for part in (kill_coordinators, lose_quorum):
             run.attempt(part.__name__.replace("_", " "), partial(part, run, loads))
 
 

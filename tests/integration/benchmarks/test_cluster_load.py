@@ -31,11 +31,7 @@ def test_loadgen_routes_by_slot_and_follows_redirects(make_sharded, monkeypatch,
         assert finish().errors == 0
 
     assert tools.resp(first, "get", seconds=0.05, **load).error.startswith("-MOVED")
-    for routing in ("cluster", "shard"):
-        assert tools.resp(second, "get", seconds=0.05, routing=routing, **load).errors == 0
-
-    send_command(first, "FLUSHALL")
-    assert tools.resp(second, "get", seconds=0.05, routing="shard", **load).errors == 0
+    assert tools.resp(second, "get", seconds=0.05, routing="cluster", **load).errors == 0
 
 
 def test_loadgen_sends_each_line_of_a_file_as_one_request(make_sharded, monkeypatch, tmp_path):

@@ -1,32 +1,59 @@
-"""The figures of `make bench --only shards`, and the goals that they must meet."""
+"""The figures of the benchmarks of whole clusters, and the goals that they must meet."""
 
 from __future__ import annotations
 
-import pytest
-
-from benchmarks.goals import SHARD_GOALS
-from benchmarks.shards import Cost, cost_figures, rebalance_figures
+from benchmarks.applications import comparison, summary
+from benchmarks.compare import _extent, parse_arguments
+from benchmarks.goals import BUSIEST, CLUSTER_GOALS, ONE_KEY_WORKLOADS, SHARD_GOALS, TO_ONE_SHARD, TO_REDIS
+from benchmarks.shards import rebalance_figures
 from benchmarks.tools import Sample
+from benchmarks.traffic import WORKLOADS
+from benchmarks.transactions import DECIDER, PAIRS, PARTICIPANT, choose_pairs
+from chaos.shards import slot_of
+from raftkv.store.slots import SLOTS
 
 
-def verdicts(figures):
-    medians = {f"shards/{name}": value for name, value in figures.items()}
-    return [goal.reached(ratio) for goal in SHARD_GOALS if (ratio := goal.ratio(medians)) is not None]
+def verdicts(part, figures):
+    medians = {f"{part}/{name}": value for name, value in figures.items()}
+    goals = (*CLUSTER_GOALS, *SHARD_GOALS)
+    return [goal.reached(ratio) for goal in goals if (ratio := goal.ratio(medians)) is not None]
 
 
-def test_costs_are_compared_within_each_round_over_all_nodes():
-    figures = cost_figures("SET 50x1", [Cost(10, 5), Cost(20, 10)], [Cost(10, 7), Cost(20, 10)])
-    assert figures["SET 50x1 CPU, three shards : one"] == pytest.approx([1.2, 1.0])
-    assert verdicts({name: values[0] for name, values in figures.items()}) == [False]
-    assert verdicts({name: values[1] for name, values in figures.items()}) == [True]
+def test_costs_are_compared_within_each_round_over_all_nodes_and_for_the_busiest():
+    figures = comparison([[2, 1, 1], [4, 2, 2]], [[8, 2, 2], [8, 4, 4]], [[4] * 9, [10] + [1.75] * 8])
+    assert (figures[TO_REDIS], figures[TO_ONE_SHARD], figures[BUSIEST]) == ([3, 2], [3, 1.5], [0.5, 1.25])
 
 
-def test_the_extrapolation_is_limited_by_the_busiest_node():
-    figures = cost_figures("GET 50x1", [Cost(1, 1)] * 2, [Cost(10, 1), Cost(10, 20)])
-    assert figures["GET 50x1 /s, extrapolated to a core per node"] == [300_000, 150_000]
+def test_the_mean_does_not_hide_the_worst_workload_and_needs_all_of_them():
+    figures = {f"applications/{name}: {ratio}": [1.0] for name in WORKLOADS for ratio in (TO_REDIS, TO_ONE_SHARD)}
+    figures[f"applications/MGET of 20: {TO_REDIS}"] = [5.0]
+    assert verdicts("applications", summary(figures)) == [True, False, True, True]
+    del figures[f"applications/MGET of 20: {TO_REDIS}"]
+    assert verdicts("applications", summary(figures)) == [True, True]
+
+
+def test_each_workload_with_one_key_has_a_goal_for_the_busiest_node():
+    assert verdicts("applications", {f"{name}: {BUSIEST}": 0.7 for name in WORKLOADS}) == [False] * len(
+        ONE_KEY_WORKLOADS
+    )
+
+
+def test_words_select_workloads():
+    def selected(*words):
+        return [*filter(_extent(parse_arguments(words)).includes, WORKLOADS)]
+
+    assert selected() == [*WORKLOADS]
+    assert selected("--workloads", "watch,MGET") == ["MGET of 20", "WATCH and EXEC"]
 
 
 def test_a_good_rebalance_does_not_hide_a_bad_one():
     good, bad = Sample(1000, 1, 5, 0, 1000, max_ms=9), Sample(10, 1, 51, 1, 10, max_ms=70)
-    assert verdicts(rebalance_figures([30_000], [good])) == [True] * 3
-    assert verdicts(rebalance_figures([90_000, 19_000], [good, bad, good])) == [False] * 3
+    assert verdicts("shards", rebalance_figures([30_000], [good])) == [True] * 3
+    assert verdicts("shards", rebalance_figures([90_000, 19_000], [good, bad, good])) == [False] * 3
+
+
+def test_each_transaction_has_keys_of_its_own_on_the_participant_and_the_decider():
+    owners = [slot % 3 for slot in range(SLOTS)]
+    pairs = choose_pairs(owners)
+    assert {(owners[slot_of(a)], owners[slot_of(b)]) for a, b in pairs} == {(PARTICIPANT, DECIDER)}
+    assert len({key for pair in pairs for key in pair}) == 2 * PAIRS
