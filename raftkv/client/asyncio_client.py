@@ -284,7 +284,7 @@ async def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
         effect = next(flow)
         while True:
             if isinstance(effect, Exchange):
-                outcome = await pool.perform(effect)
+                outcome = await (pool.perform_batched(effect) if effect.batch_key else pool.perform(effect))
             elif isinstance(effect, Exchanges):
                 outcome = Outcome(await pool.perform_all(effect.exchanges))
             elif isinstance(effect, Wait):

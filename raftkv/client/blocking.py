@@ -278,7 +278,7 @@ def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
         effect = next(flow)
         while True:
             if isinstance(effect, Exchange):
-                outcome = pool.perform(effect)
+                outcome = pool.perform_batched(effect) if effect.batch_key else pool.perform(effect)
             elif isinstance(effect, Exchanges):
                 outcome = Outcome(pool.perform_all(effect.exchanges))
             elif isinstance(effect, Wait):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -41,6 +41,12 @@ class Exchange:
     """
     assumes_unsharded: bool = False
     """Whether it is a pipeline that keeps its order only on an unsharded cluster."""
+    batch_key: tuple[str, bool] | None = None
+    """The address and whether it writes, if it may be sent together with other callers' exchanges that have this key."""
+    may_abandon: bool = False
+    """Whether it should be repeated alone if its batch is late."""
+    on_connected: Callable[[], None] | None = None
+    """Called just before it is sent. It may change the payload and the number of replies, and shorten ``timeout_s``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
+from raftkv.client.batching import is_batchable
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end
 from raftkv.client.conversion import to_bytes
 from raftkv.client.effects import Effect, Exchange, Flow, Outcome, Wait, WaitFor, nested
@@ -82,6 +83,8 @@ EXCHANGE_BYTES_MAX: Final = 4 * 1024 * 1024
 DEADLINE_S: Final = 10.0
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
+_BATCH_AGE_S_MAX: Final = 0.01
+"""Only a call that has just begun may join a batch, because the batch has the deadline of its first call."""
 _PAUSES_S: Final = (*(BACKOFF_S_MIN * 2**failures for failures in range(6)), BACKOFF_S_MAX)
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
@@ -390,6 +393,11 @@ class Policy:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.
             exchange.block_s, exchange.reuse = block_s, not blocking.in_doubt
+        elif len(waiting) == 1 and not check and is_batchable(chunk[0]):
+            if budget.last_error is None and left_s > self.options.deadline_s - _BATCH_AGE_S_MAX:
+                exchange.batch_key = address, (writes := chunk[0].kind is _WRITE)
+                # Only a shard holds writes back for a lock or a move. An eventual database would apply a retry again.
+                exchange.may_abandon = not writes or (self.topology.sharded and not self.topology.eventual)
         elif chunk[0].kind is RequestKind.READ and not chunk[0].atomic and full_name(chunk[0].commands[0]) in KILLS:
             exchange.timeout_s = left_s  # a node is silent during a script, and would answer a second kill with NOTBUSY
         if shard.number < 0 or nearest:

@@ -13,6 +13,7 @@ from ssl import SSLContext, SSLWantReadError, SSLWantWriteError
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
+from raftkv.client.batching import Batch, Batcher
 from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Policy
@@ -28,6 +29,8 @@ READ_BYTES: Final = 64 * 1024
 """The size of a read. It exceeds a TLS record, so OpenSSL holds back no data that ``poll`` would miss, and is below the
 size for which ``malloc`` makes system calls.
 """
+THREADS_ALONE: Final = 8
+"""Up to this many threads send their calls at once. They wait for the nodes more than for the GIL."""
 _NOT_READY: Final = (BlockingIOError, SSLWantReadError, SSLWantWriteError)
 
 
@@ -187,6 +190,32 @@ def _until(effect: Exchange) -> float:
     return time.monotonic() + min(effect.timeout_s, effect.wait_s)
 
 
+class _Caller:
+    """A thread's wait for its part of a batch, at a fraction of the cost of a future."""
+
+    __slots__ = ("_is_cancelled", "_outcome", "_woken")
+
+    def __init__(self) -> None:
+        self._is_cancelled = False
+        self._woken = threading.Lock()
+        self._woken.acquire()
+
+    def cancelled(self) -> bool:
+        return self._is_cancelled
+
+    def set_result(self, outcome: Outcome, /) -> None:
+        self._outcome = outcome
+        self._woken.release()
+
+    def wait(self, batch: Batch, timeout_s: float) -> Outcome:
+        try:
+            if self._woken.acquire(timeout=min(timeout_s, threading.TIMEOUT_MAX)):
+                return self._outcome
+        finally:
+            self._is_cancelled = True  # first, so that a batch that is still open cannot send the call
+        return Outcome((), ConnectionLostError(f"{batch.exchange.address}: no answer in time"), sent=batch.is_sealed)
+
+
 class Pool:
     """A bounded pool of connections that any number of threads can share. Each :meth:`perform` borrows a connection to
     send commands and read their replies.
@@ -196,6 +225,9 @@ class Pool:
         self._policy = policy
         self._slots: Slots[Connection] = Slots(policy.options.max_connections)
         self._blocking_slots: Slots[Connection] = Slots(policy.options.max_blocking_connections)
+        self._batcher = Batcher(policy.monotonic)
+        self._callers: set[int] = set()
+        """The threads in :meth:`perform_batched`."""
         self._lock = threading.Lock()
         self._closed = False
 
@@ -218,6 +250,9 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
+            if effect.on_connected is not None:
+                effect.on_connected()
+                until = min(until, time.monotonic() + effect.timeout_s)
             sent = self._policy.with_assumption(effect, connection)
             outcome = self._exchange(connection, sent, until)
             outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
@@ -230,6 +265,34 @@ class Pool:
         finally:
             if not held:
                 self._release(slots, effect.address, connection, reusable=reusable)
+
+    def perform_batched(self, effect: Exchange) -> Outcome:
+        """Like :meth:`perform`, but share the exchange with the threads that call at about the same time."""
+        thread, callers = threading.get_ident(), self._callers
+        if thread in callers:  # a signal handler or finalizer must not wait for the call that it has interrupted
+            return self.perform(effect)
+        try:
+            callers.add(thread)
+            if len(callers) <= THREADS_ALONE:
+                return self.perform(effect)
+            batch, is_new = self._batcher.join(effect, caller := _Caller())
+            if batch is None:
+                return self.perform(effect)
+            if is_new:
+                self._send(batch)
+            return caller.wait(batch, effect.wait_s)
+        finally:
+            callers.discard(thread)
+
+    def _send(self, batch: Batch) -> None:
+        outcome, count = None, 0
+        try:
+            while count < (count := len(batch.calls)):
+                time.sleep(0)  # the threads that are waiting for the GIL may be about to call
+            outcome = self.perform(batch.exchange)
+        finally:
+            for caller, part in batch.finish(outcome):
+                caller.set_result(part)
 
     def perform_all(self, effects: Sequence[Exchange]) -> list[Outcome]:
         """Perform several exchanges, sending to all nodes before reading from any, so that they work concurrently.

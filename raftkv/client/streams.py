@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from ssl import SSLContext
-from typing import Any
+from typing import Any, Final
 
+from raftkv.client.batching import Batch, Batcher, Caller
 from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
 from raftkv.client.policy import Policy
@@ -17,6 +20,9 @@ from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
 from raftkv.tls.errors import is_tls_failure
+
+WAKE_MIN: Final = 8
+"""Smaller batches would cost more than their overlap gains."""
 
 
 class _Inbox(asyncio.BufferedProtocol):
@@ -172,6 +178,11 @@ class Pool:
         self._slots: Slots[Connection] = Slots(policy.options.max_connections)
         self._blocking_slots: Slots[Connection] = Slots(policy.options.max_blocking_connections)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._batcher = Batcher(policy.monotonic)
+        self._callers = 0
+        """The number of tasks in :meth:`perform_batched`."""
+        self._senders: set[asyncio.Task[Outcome]] = set()
+        self._answered: deque[tuple[Caller, Outcome]] = deque()
         self._closed = False
 
     async def perform(self, effect: Exchange) -> Outcome:
@@ -194,6 +205,9 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = held = False
         try:
+            if effect.on_connected is not None:
+                effect.on_connected()
+                until = min(until, now() + effect.timeout_s)
             sent = self._policy.with_assumption(effect, connection)
             outcome = await self._exchange(connection, sent, until)
             outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
@@ -206,6 +220,46 @@ class Pool:
         finally:
             if not held:
                 self._release(slots, effect.address, connection, reusable=reusable)
+
+    async def perform_batched(self, effect: Exchange) -> Outcome:
+        """Like :meth:`perform`, but share the exchange with the tasks that call in this iteration of the event loop."""
+        self._callers += 1
+        try:
+            if self._callers == 1:
+                return await self.perform(effect)
+            caller: asyncio.Future[Outcome] = asyncio.Future()
+            batch, is_new = self._batcher.join(effect, caller)
+            if batch is None:
+                return await self.perform(effect)
+            if is_new:
+                # A task of its own outlives a caller that is cancelled. create_task() might start it before others join.
+                sender = asyncio.Task(self.perform(batch.exchange), name="raftkv-batch")
+                self._senders.add(sender)
+                sender.add_done_callback(partial(self._finish, batch))
+            return await caller
+        finally:
+            self._callers -= 1
+
+    def _finish(self, batch: Batch, sender: asyncio.Task[Outcome]) -> None:
+        """After an exception, such as ClosedError, each caller retries alone and gets its own."""
+        self._senders.discard(sender)
+        is_waking = bool(self._answered)
+        self._answered.extend(batch.finish(None if sender.cancelled() or sender.exception() else sender.result()))
+        if not is_waking:
+            self._wake(sender.get_loop())
+
+    def _wake(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Wake half of the callers in each iteration, so that the node works on their next calls while the others
+        run. In a single batch, the client and the node would take turns.
+        """
+        left = max(WAKE_MIN, (self._callers + 1) // 2)
+        while left and self._answered:
+            caller, outcome = self._answered.popleft()
+            if not caller.cancelled():
+                caller.set_result(outcome)
+                left -= 1
+        if self._answered:
+            loop.call_soon(self._wake, loop)
 
     async def perform_all(self, effects: Sequence[Exchange]) -> list[Outcome]:
         """Perform several exchanges concurrently."""

@@ -34,7 +34,7 @@ def listener():
         yield server, f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_concurrent_callers_need_one_send_for_each_write(cluster, form, sends):
+def test_concurrent_callers_need_at_most_one_send_for_each_write(cluster, form, sends):
     async def scenario():
         async with form(cluster.addresses, max_connections=3) as client:
             await client.set("k", "v")
@@ -42,7 +42,9 @@ def test_concurrent_callers_need_one_send_for_each_write(cluster, form, sends):
             await asyncio.gather(*(client.incr("n") for _ in range(60)))
 
     run(scenario())
-    assert [payload.count(b"\r\nRUN\r\n") for payload in sends if b"HELLO" not in payload] == [1] * 60
+    writes = [payload.count(b"\r\nRUN\r\n") for payload in sends if b"HELLO" not in payload]
+    assert sum(writes) == 60
+    assert all(writes)
 
 
 def test_more_concurrent_writes_than_a_session_allows_wait_without_polling(cluster, monkeypatch):
