@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, Final
 
 import redis
 
@@ -16,31 +19,61 @@ from raftkv.client import RaftKVError
 
 VALUE: Final = b"x" * VALUE_BYTES
 
-Setter = Callable[[str, bytes], object]
+Setter = Callable[[str, bytes], Any]
 """A client's ``set`` method."""
 
 
 def set_keys(setter: Setter, *, threads: int, seconds: float, keys: int) -> Sample:
     """Let ``threads`` threads that share a client set random keys. Raises BenchError unless every SET succeeds."""
+
+    def set_keys_in_thread() -> list[float]:
+        took_ms: list[float] = []
+        while (sent := time.perf_counter()) < began + seconds or not took_ms:
+            took_ms.append(_latency_ms(setter(_random_key(keys), VALUE), sent))
+        return took_ms
+
     began = time.perf_counter()
-    with ThreadPoolExecutor(threads) as pool:
-        futures = [pool.submit(_set_until, setter, began + seconds, keys) for _ in range(threads)]
-        took_ms = sorted(value for future in futures for value in future.result())
+    with _checked(), ThreadPoolExecutor(threads) as pool:
+        futures = [pool.submit(set_keys_in_thread) for _ in range(threads)]
+        return _sample([future.result() for future in futures], began)
+
+
+def set_keys_in_tasks(runner: asyncio.Runner, setter: Setter, *, tasks: int, seconds: float, keys: int) -> Sample:
+    """Like :func:`set_keys`, for an asyncio client that belongs to the event loop of ``runner``."""
+
+    async def set_keys_in_task() -> list[float]:
+        took_ms: list[float] = []
+        while (sent := time.perf_counter()) < began + seconds or not took_ms:
+            took_ms.append(_latency_ms(await setter(_random_key(keys), VALUE), sent))
+        return took_ms
+
+    async def run_tasks() -> list[list[float]]:
+        return await asyncio.gather(*(set_keys_in_task() for _ in range(tasks)))
+
+    began = time.perf_counter()
+    with _checked():
+        return _sample(runner.run(run_tasks()), began)
+
+
+def _random_key(keys: int) -> str:
+    return f"key:{random.randrange(keys):012d}"  # noqa: S311 -- not for security
+
+
+def _latency_ms(reply: object, sent: float) -> float:
+    if reply is not True:
+        raise BenchError(f"SET returned {reply!r}")
+    return 1000 * (time.perf_counter() - sent)
+
+
+@contextmanager
+def _checked() -> Iterator[None]:
+    try:
+        yield
+    except (RaftKVError, redis.RedisError) as error:
+        raise BenchError(f"SET failed: {error}") from None
+
+
+def _sample(latencies_ms: list[list[float]], began: float) -> Sample:
+    seconds, took_ms = time.perf_counter() - began, sorted(chain.from_iterable(latencies_ms))
     count = len(took_ms)
-    return Sample(
-        count / (time.perf_counter() - began), statistics.median(took_ms), took_ms[count * 99 // 100], 0, count
-    )
-
-
-def _set_until(setter: Setter, deadline: float, keys: int) -> list[float]:
-    """Return the latency of each SET in milliseconds."""
-    took_ms: list[float] = []
-    while (sent := time.perf_counter()) < deadline or not took_ms:
-        try:
-            reply = setter(f"key:{random.randrange(keys):012d}", VALUE)  # noqa: S311 -- not for security
-        except (RaftKVError, redis.RedisError) as error:
-            raise BenchError(f"SET failed: {error}") from None
-        if reply is not True:
-            raise BenchError(f"SET returned {reply!r}")
-        took_ms.append(1000 * (time.perf_counter() - sent))
-    return took_ms
+    return Sample(count / seconds, statistics.median(took_ms), took_ms[count * 99 // 100], 0, count)

@@ -38,6 +38,7 @@ PIPELINED_SET_TO_REDIS: Final = Target(0.5)
 TOKEN_BUCKET_TO_REDIS: Final = Target(0.25)
 CJSON_TO_REDIS: Final = Target(0.3)
 CLIENT_TO_REDIS_PY: Final = Target(1.0)
+CLIENT_TASKS_TO_REDIS_PY: Final = Target(3.0)
 IDLE_TO_ONE_CORE: Final = Target(0.01, at_most=True)
 
 

@@ -6,6 +6,7 @@ and a turn begins only when the system has no background work left from its prev
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 import redis
+import redis.asyncio
 
 from benchmarks import clients, goals
 from benchmarks.goals import Target
@@ -34,10 +36,12 @@ from benchmarks.tools import Sample
 from benchmarks.turns import alternate, verified
 from benchmarks.workloads import CJSON, KEYS, TOKEN_BUCKET, Commands, Workload, fill
 from raftkv.admin.topology import LOOPBACK
+from raftkv.client import AsyncRaftKV
 from raftkv.client import RaftKV as Client
 
 WARMUP_S: Final = 0.3
 CLIENT_THREADS: Final = (1, 16)
+CLIENT_TASKS: Final = {1: goals.CLIENT_TO_REDIS_PY, 50: goals.CLIENT_TASKS_TO_REDIS_PY}
 IDLE_WINDOW_TURNS: Final = 2
 """The length of an idle measurement in turns. By default that is a second, which covers the timers of a node."""
 
@@ -101,22 +105,32 @@ def _python_clients(run: Run, _lineup: Lineup) -> None:
         fill(system, KEYS)
         addresses = [f"{LOOPBACK}:{port}" for port in system.ports]
         with Client(addresses) as ours, redis.Redis(LOOPBACK, system.port) as theirs:
-            setters: dict[str, clients.Setter] = {"raftkv.client": ours.set, "redis-py": theirs.set}
             for threads in CLIENT_THREADS:
-                _compare_clients(run, system, setters, threads)
+                load = partial(clients.set_keys, threads=threads)
+                _compare_clients(
+                    run, system, f"SET {threads}x1", load, (ours.set, theirs.set), goals.CLIENT_TO_REDIS_PY
+                )
+        with asyncio.Runner() as runner, ExitStack() as stack:
+            pair = AsyncRaftKV(addresses), redis.asyncio.Redis(host=LOOPBACK, port=system.port)
+            stack.callback(lambda: [runner.run(client.aclose()) for client in pair])
+            for tasks, target in CLIENT_TASKS.items():
+                load = partial(clients.set_keys_in_tasks, runner, tasks=tasks)
+                _compare_clients(run, system, f"asyncio SET {tasks}x1", load, (pair[0].set, pair[1].set), target)
 
 
-def _compare_clients(run: Run, system: RaftKV, setters: Mapping[str, clients.Setter], threads: int) -> None:
+def _compare_clients(
+    run: Run, system: RaftKV, title: str, load: Callable[..., Sample], pair: Sequence[clients.Setter], target: Target
+) -> None:
     def turn(setter: clients.Setter) -> Sample:
         system.wait_quiet()
-        return system.metered(partial(clients.set_keys, setter, threads=threads, seconds=run.extent.turn_s, keys=KEYS))
+        return system.metered(partial(load, setter, seconds=run.extent.turn_s, keys=KEYS))
 
-    for setter in setters.values():
-        clients.set_keys(setter, threads=threads, seconds=WARMUP_S, keys=KEYS)
+    setters = dict(zip(("raftkv.client", "redis-py"), pair, strict=True))
+    for setter in pair:
+        load(setter, seconds=WARMUP_S, keys=KEYS)
     found = alternate({name: partial(turn, setter) for name, setter in setters.items()}, run.extent.turns)
-    load = f"SET {threads}x1"
-    ours, theirs = (_record(run, system, f"{load} through {name}", samples) for name, samples in found.items())
-    run.ratio(Ratio(f"{load} through raftkv.client : redis-py", ours, theirs, goals.CLIENT_TO_REDIS_PY))
+    ours, theirs = (_record(run, system, f"{title} through {name}", samples) for name, samples in found.items())
+    run.ratio(Ratio(f"{title} through raftkv.client : redis-py", ours, theirs, target))
 
 
 def _idle(run: Run, lineup: Lineup) -> None:

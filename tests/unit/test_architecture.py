@@ -126,6 +126,8 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
         "raftkv.consensus",
         "chaos",
         "tests",
+        "benchmarks.clients",
+        "benchmarks.table",
         "examples",
         "benchmarks.queue_clients",
     ),
