@@ -62,7 +62,7 @@ class Batch:
     def _seal(self) -> None:
         """Complete the exchange with the calls that have not been cancelled."""
         self._batcher.close(self)
-        exchange = self.exchange
+        exchange, self.is_sealed = self.exchange, True
         self.calls = [call for call in self.calls if not call[1].cancelled()]
         exchange.payload = b"".join([own.payload for own, _ in self.calls])
         exchange.replies = sum([own.replies for own, _ in self.calls])
@@ -100,7 +100,7 @@ class Batcher:
     def join(self, exchange: Exchange, caller: Caller) -> tuple[Batch | None, bool]:
         """Add a call to a batch. Return the batch, or None if the call must be sent alone, and whether it is new.
 
-        The caller that gets a new batch must have its exchange performed, and then call :meth:`Batch.finish`.
+        The caller that gets a new batch must have its exchange performed, and deliver what :meth:`Batch.finish` yields.
         """
         key, size = exchange.batch_key, len(exchange.payload)
         if size > CALL_BYTES_MAX or (key in self._paused_until and self._monotonic() < self._paused_until[key]):
@@ -116,7 +116,6 @@ class Batcher:
     def close(self, batch: Batch) -> None:
         """Let no more calls join ``batch``."""
         with self._lock:
-            batch.is_sealed = True
             if self._open.get(batch.exchange.batch_key) is batch:
                 del self._open[batch.exchange.batch_key]
 

@@ -193,8 +193,6 @@ def _until(effect: Exchange) -> float:
 class _Caller:
     """A thread's wait for its part of a batch, at a fraction of the cost of a future."""
 
-    __slots__ = ("_is_cancelled", "_outcome", "_woken")
-
     def __init__(self) -> None:
         self._is_cancelled = False
         self._woken = threading.Lock()
@@ -207,13 +205,11 @@ class _Caller:
         self._outcome = outcome
         self._woken.release()
 
-    def wait(self, batch: Batch, timeout_s: float) -> Outcome:
+    def wait(self, timeout_s: float) -> Outcome | None:
         try:
-            if self._woken.acquire(timeout=min(timeout_s, threading.TIMEOUT_MAX)):
-                return self._outcome
+            return self._outcome if self._woken.acquire(timeout=min(timeout_s, threading.TIMEOUT_MAX)) else None
         finally:
-            self._is_cancelled = True  # first, so that a batch that is still open cannot send the call
-        return Outcome((), ConnectionLostError(f"{batch.exchange.address}: no answer in time"), sent=batch.is_sealed)
+            self._is_cancelled = True  # so that a batch that is not sealed yet leaves the call out
 
 
 class Pool:
@@ -280,7 +276,10 @@ class Pool:
                 return self.perform(effect)
             if is_new:
                 self._send(batch)
-            return caller.wait(batch, effect.wait_s)
+            if (outcome := caller.wait(effect.wait_s)) is not None:
+                return outcome
+            self._batcher.close(batch)  # an interrupt may have kept its first caller from sending it
+            return Outcome((), ConnectionLostError(f"{effect.address}: no answer in time"), sent=batch.is_sealed)
         finally:
             callers.discard(thread)
 

@@ -12,7 +12,7 @@ from raftkv.client import AsyncRaftKV, ClosedError, ConnectionLostError, RaftKV,
 from raftkv.client.base import single_request
 from raftkv.client.effects import Outcome
 from raftkv.client.requests import Session
-from raftkv.errors import UnknownOutcomeError
+from raftkv.errors import NoLeaderError, UnknownOutcomeError
 from tests.unit.client.policy_driver import SESSION, PolicyDriver, commands_of
 from tests.unit.client.test_network import DROP, cluster
 
@@ -191,6 +191,17 @@ def test_threads_share_an_exchange_and_survive_an_interrupt_of_its_sender(cluste
         assert [future.result() for future in futures if not future.exception()] == [1] * (count - is_interrupted)
     assert max(map(len, sent)) == count - alone
     assert len(cluster.store.applied) == 1 + count
+
+
+def test_a_thread_keeps_its_deadline_and_gives_up_a_batch_that_nobody_sends(cluster, monkeypatch):
+    monkeypatch.setattr(sockets, "THREADS_ALONE", 0)
+    with RaftKV(cluster.addresses, deadline_s=1) as client:
+        client.set("k", "v")
+        with monkeypatch.context() as patched:
+            patched.setattr(client._pool, "_send", lambda _batch: None)
+            with pytest.raises(NoLeaderError):  # it has definitely not run
+                client.incr("n")
+        assert client.incr("n") == 1
 
 
 def start(driver, *words):
