@@ -30,7 +30,7 @@ READ_BYTES: Final = 64 * 1024
 size for which ``malloc`` makes system calls.
 """
 THREADS_ALONE: Final = 8
-"""Up to this many threads send their calls at once. They wait for the nodes more than for the GIL."""
+"""Up to this many threads with the same batch key send their calls at once. Gathering so few costs more than it saves."""
 _NOT_READY: Final = (BlockingIOError, SSLWantReadError, SSLWantWriteError)
 
 
@@ -222,8 +222,8 @@ class Pool:
         self._slots: Slots[Connection] = Slots(policy.options.max_connections)
         self._blocking_slots: Slots[Connection] = Slots(policy.options.max_blocking_connections)
         self._batcher = Batcher(policy.monotonic)
-        self._callers: set[int] = set()
-        """The threads in :meth:`perform_batched`."""
+        self._callers: dict[object, set[int]] = {}
+        """The threads in :meth:`perform_batched`, by batch key."""
         self._lock = threading.Lock()
         self._closed = False
 
@@ -264,7 +264,7 @@ class Pool:
 
     def perform_batched(self, effect: Exchange) -> Outcome:
         """Like :meth:`perform`, but share the exchange with the threads that call at about the same time."""
-        thread, callers = threading.get_ident(), self._callers
+        thread, callers = threading.get_ident(), self._callers.setdefault(effect.batch_key, set())
         if thread in callers:  # a signal handler or finalizer must not wait for the call that it has interrupted
             return self.perform(effect)
         try:
