@@ -129,6 +129,8 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
         "benchmarks.traffic",
         "chaos",
         "tests",
+        "benchmarks.clients",
+        "benchmarks.table",
         "examples",
     ),
     "uvloop": ("raftkv.server", "raftkv.client", "raftkv.cli", "chaos", "tests", "benchmarks"),
