@@ -20,6 +20,7 @@ from raftkv.server.client_state.observers import ContainedObserver
 from raftkv.server.client_state.refusals import is_stored, slot_of_reply, slot_of_result
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
 from raftkv.server.client_state.requests import (
+    SCRIPT_NAME,
     PendingGroup,
     PendingRequest,
     atomic_read,
@@ -49,6 +50,7 @@ __all__ = [
     "PATIENCE_S",
     "PATTERN",
     "POLL_S",
+    "SCRIPT_NAME",
     "SESSION_RUN",
     "SESSION_RUN_WORDS",
     "SHARD",

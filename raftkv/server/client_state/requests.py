@@ -10,9 +10,10 @@ forwarded the command, or to the server itself.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import compress
-from typing import Any
+from typing import Any, Final
 
 from raftkv import fast
 from raftkv.commands.registry import Argv
@@ -32,6 +33,9 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.resolved import ResolvedCommand
 from raftkv.server.telemetry import containment
+
+SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
+"""Finds scripts among commands that are not parsed. An argument that matches only costs some time."""
 
 
 class PendingRequest:

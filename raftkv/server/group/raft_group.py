@@ -378,6 +378,8 @@ class RaftGroup(Component):
         much.
         """
         self._apply_seconds.observe(seconds)
+        if seconds > LARGE_ENTRY_S:
+            self.forwarder.scripts.on_applied(seconds)
         if PROCESS_QUEUE and self.memory.is_process_above_limit(read_resident_bytes()):
             free_urgently(self._process.clock.monotonic, seconds)  # a replay discards faster than the usual turns free
         if seconds > LARGE_ENTRY_S and self.memory.own_limit:  # after a start, the data's size is not known yet

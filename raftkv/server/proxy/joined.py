@@ -11,12 +11,11 @@ from functools import partial
 from raftkv.errors import RaftKVError
 from raftkv.machine.packed import names_in, pack
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.server.client_state import PendingRequest, SharedBatch
+from raftkv.server.client_state import SCRIPT_NAME, PendingRequest, SharedBatch
 from raftkv.server.connections import transaction_of
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.in_order import complete, complete_with, did_nothing, is_unavailable, run_parsed
 from raftkv.server.proxy.router import Router
-from raftkv.server.proxy.upstream import SCRIPT_NAME
 from raftkv.server.shards import WORDS_PER_KEY, Transaction
 from raftkv.server.telemetry import contain
 

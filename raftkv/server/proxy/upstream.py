@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias, cast
@@ -12,13 +11,11 @@ from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
-from raftkv.server.client_state import SMALL_BYTES, ClientMemory
+from raftkv.server.client_state import SCRIPT_NAME, SMALL_BYTES, ClientMemory
 from raftkv.server.proxy.context import FAILED, RECEIPT, Context, encode_frame
 from raftkv.server.telemetry import containment
 
 TOO_LARGE: Final = "the replies are above client_output_buffer_limit"
-SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
-"""Finds scripts among commands that are not parsed. An argument that matches only costs the shard some time."""
 
 Answered: TypeAlias = Callable[[bytes, str], None]
 """Receives the replies of an exchange, and an empty string. If the connection was lost, it receives whatever had

@@ -44,6 +44,7 @@ from raftkv.server.writes.forward_receiver import REPLY_BYTES_MAX, ForwardReceiv
 from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_time
 from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, joins_previous, too_large
 from raftkv.server.writes.screening import screen_cold_values
+from raftkv.server.writes.script_window import ScriptWindow
 from raftkv.util.clock import Clock
 from raftkv.versions import FORWARDING_SESSIONS
 
@@ -123,6 +124,7 @@ class Forwarder(Component):
             raft.replica.core, machine, proposer, self._send, call_soon, lambda peer: window_bytes - unsent_bytes(peer)
         )
         self._forwardable = forwardable
+        self.scripts = ScriptWindow(self._screen, clock.monotonic, lambda: self.request_s)
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.on_link)
@@ -137,6 +139,12 @@ class Forwarder(Component):
     # ------------------------------------------------------------ queueing
     def submit(self, request: PendingRequest) -> None:
         """Send a write to the leader, whichever node that is."""
+        if self.scripts.size:
+            self.scripts.submit(request)
+        else:
+            self._screen(request)
+
+    def _screen(self, request: PendingRequest) -> None:
         if self._machine.spills:
             for kept in screen_cold_values(request, self._machine, self._machine.cluster_version):
                 self._route(kept)
@@ -336,6 +344,7 @@ class Forwarder(Component):
 
     def step(self) -> None:
         """Fail the writes that have timed out, and look for a leader for the others."""
+        self.scripts.step()
         self._held_bytes = sum([len(request.raw or b"") for request, _ in self._held])
         if not (self._sent or self._held or self._session.pending):
             return
