@@ -237,6 +237,8 @@ class Context(msgspec.Struct, eq=False):
     """Lets the disk tier spill values, if there is one. No command may be running."""
     is_decided: bool = False
     """Whether the commands belong to a transaction that other shards commit too, so that nothing may refuse them."""
+    has_other_parts: bool = False
+    """Whether other shards run parts of the same transaction, and its coordinator can run scripts itself."""
     refused_slots: set[int] = msgspec.field(default_factory=set)
     """The slots in which a lock has refused a command."""
     in_transaction: bool = False

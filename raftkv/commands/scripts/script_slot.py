@@ -52,7 +52,7 @@ class ScriptSlot:
     def __init__(self) -> None:
         self._slots: list[int] = []
         self._database, self._slot_of = 0, Placement()[0]
-        self._via_proxy = self._may_refuse = self._is_hook = False
+        self._via_proxy = self._may_refuse = self._is_hook = self._has_other_parts = False
         self.refused: int | None = None
         """The locked slot that the script has tried to use first. All its further calls fail."""
         self.left: str | None = None
@@ -66,7 +66,7 @@ class ScriptSlot:
         self._via_proxy, self._may_refuse = ctx.via_proxy, not ctx.in_transaction
         self.refused, states = None, self.states
         self._database, self._slot_of = ctx.db_index, ctx.keyspace.placement[ctx.db_index]  # SELECT keeps the slots
-        self.left, self._is_hook = None, is_hook
+        self.left, self._is_hook, self._has_other_parts = None, is_hook, ctx.has_other_parts
         for slot in self._slots:
             states[slot] = FOREIGN
         self._slots = [*map(self._slot_of, keys)]
@@ -80,7 +80,10 @@ class ScriptSlot:
         if self.refused is not None:
             raise LimitError(_LOCKED)
         command = data_command(argv, version)
-        self._may_refuse &= argv[0].upper() != b"PUBLISH"
+        if argv[0].upper() == b"PUBLISH":
+            self._may_refuse = False
+            if self._has_other_parts:  # only the coordinator can put the messages of all parts in order
+                raise self._leave("Script attempted to publish in a transaction across shards", version)
         if reads is None:  # a trial refuses every flush, and the locks in its way would be its own
             try:
                 check_flush(keyspace, command, CommandError.code)

@@ -551,6 +551,8 @@ class TransactionState:
         before = keyspace.now_ms, context.out_of_memory, runner.guard, runner.refusal
         keyspace.now_ms, context.out_of_memory, runner.guard = time_ms, out_of_memory, None
         context.db_index = part.database
+        is_shared = isinstance(order, orders.Prepare) or bool(order.others)
+        context.has_other_parts = is_shared and is_marked(order.id)
         if lifts_alarm := lifts_alarm and runner.refusal is not None and order.id in self.prepared:
             runner.set_refusal(None)
         try:
@@ -567,6 +569,7 @@ class TransactionState:
                 )
         finally:
             keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
+            context.has_other_parts = False
             if lifts_alarm:
                 runner.set_refusal(refusal)
 

@@ -62,7 +62,7 @@ from raftkv.server.connections.connection import PENDING, Connection, Resolution
 from raftkv.server.connections.once import exec_once
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.pop_batches import row_at, submit_row
-from raftkv.server.connections.publishing import publish, publish_leading
+from raftkv.server.connections.publishing import publish, publish_all
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_queue import PendingPipeline
 from raftkv.server.connections.script_kill import kill_script
@@ -223,7 +223,7 @@ class Dispatcher:
                 if self.client.tracking is not None and consumed:
                     self._track_if_suspended(resolved)
             elif resolved.command.name == "PUBLISH" and self.client.transaction is None:
-                consumed = publish_leading(self.connection, resolved, commands, at) or self._route_local(resolved)
+                consumed = publish_all(self.connection, resolved, commands, at) or self._route_local(resolved)
             else:
                 consumed = self._route_local(resolved)
             if not consumed:

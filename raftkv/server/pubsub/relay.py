@@ -98,7 +98,7 @@ class ShardRelay:
 
     def when_received(self, done: Callable[[], None]) -> None:
         """Call ``done`` once the messages of this turn of the event loop have reached all nodes with subscribers."""
-        left = 2
+        left = 3
 
         def received() -> None:
             nonlocal left
@@ -107,6 +107,7 @@ class ShardRelay:
 
         self._acks.expect([shard for shard in self._due_shards if self._is_sending(shard)], received)
         self._pubsub.peers.when_received(self._due_peers, self._logged_index, received)
+        self._pubsub.peers.call_later(0, received)  # so that it is never called at once
 
     def _is_sending(self, shard: int) -> bool:
         return shard in self._outboxes and self._outboxes[shard].is_sending

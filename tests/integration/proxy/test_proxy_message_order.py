@@ -49,6 +49,30 @@ def test_messages_keep_their_order_on_leaders_and_followers(make_sharded):
             assert [int(subscriber.read()[2]) for _ in range(400)] == [*range(400)]
 
 
+def test_the_scripts_of_one_transaction_or_pipeline_publish_in_order(sharded, proxy, other):
+    scripts = [["EVAL", SCRIPT, "1", sharded.key_in(number % 2), str(number)] for number in range(6)]
+    other.request("SUBSCRIBE", "news")
+    for commands in scripts, [["MULTI"], *scripts[:5], ["PUBLISH", "news", "5"], ["EXEC"]]:
+        proxy.send(encode_commands([[word.encode() for word in argv] for argv in commands]))
+        assert [int(other.read()[2]) for _ in scripts] == [*range(6)]
+        for _ in commands:
+            proxy.read()
+
+
+def test_later_messages_are_sent_while_a_reply_waits(make_sharded):
+    sharded = make_sharded(2, proxy=True, fsync="no")
+    with sharded.connect_proxy(1) as hung, sharded.connect_proxy() as near, sharded.connect_proxy() as publisher:
+        for subscriber in hung, near:
+            subscriber.request("SUBSCRIBE", "news")
+        sharded[1].pause(0)
+        for message in b"first", b"second":
+            publisher.send(encode_commands([[b"PUBLISH", b"news", message]]))
+            assert near.read()[2] == message
+        assert not select([publisher.stream], [], [], 0)[0]
+        sharded[1].resume(0)
+        assert [publisher.read(), publisher.read()] == [2, 2]
+
+
 def test_a_hung_node_with_subscribers_delays_only_one_reply(make_sharded):
     sharded = make_sharded(2, proxy=True, fsync="no")
     with sharded.connect_proxy(1) as subscriber, sharded.connect_proxy() as publisher:

@@ -42,7 +42,7 @@ def test_a_pipeline_gives_the_output_of_single_commands(tmp_path, rules, before)
     assert asyncio.run(observed([LINES])) == asyncio.run(observed([[line] for line in LINES]))
 
 
-def test_only_the_first_and_the_last_are_admitted(tmp_path, monkeypatch):
+def test_only_the_first_is_admitted(tmp_path, monkeypatch):
     monkeypatch.setattr(dispatcher, "admit", admit := mock.Mock(wraps=dispatcher.admit))
     assert Host(tmp_path).connect().send(*["PUBLISH a 1"] * 5) == b":0\r\n" * 5
-    assert admit.call_count == 2
+    assert admit.call_count == 1
