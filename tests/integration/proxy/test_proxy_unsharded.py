@@ -89,7 +89,7 @@ def test_no_command_is_missing(unsharded, port):
                 continue
             words = command.full_name.split()
             argv = [*words, *["0"] * (abs(command.arity) - len(words))]
-            if command.scope == "data":
+            if command.scope == "data" and "internal" not in command.flags:
                 argv = generator.well_formed(command)
             replies = []
             for wire in (client, proxy):

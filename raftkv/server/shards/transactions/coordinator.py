@@ -586,7 +586,13 @@ class TransactionCoordinator:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
         waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - attempt.timeouts.began)))
         left = attempt.allowance and max(attempt.allowance - sum(attempt.used.values()) + attempt.used.get(shard, 0), 1)
-        submission = replace(submission, waited_ms=waited_ms, allowance=left, despite_oom=attempt.is_despite_oom)
+        submission = replace(
+            submission,
+            waited_ms=waited_ms,
+            allowance=left,
+            despite_oom=attempt.is_despite_oom,
+            is_group=attempt.transaction.members > 1,
+        )
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
         except RaftKVError as error:

@@ -5,7 +5,7 @@ Transactions of plain commands form packed groups (:mod:`raftkv.machine.packed`)
 and a hot key is locked once per group, however many clients want it.
 
 A group waits only in a queue for locks that is moving. Whatever else stops it may concern just one member. It has then
-changed nothing, and is halved until each member has its own outcome.
+changed nothing, and is divided until each member has its own outcome.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.slots import data_command
 from raftkv.consensus.pacing import pause_s
 from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError, UnknownOutcomeError
-from raftkv.fast import split_replies
+from raftkv.fast import split_by_shard, split_replies
 from raftkv.hooks.table import HookTable
-from raftkv.machine.packed import count_in, is_packed, pack, writes_in
+from raftkv.machine.packed import count_in, is_packed, key_positions, pack, writes_in
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done, Operation, Task
 from raftkv.server.shards.transactions.allowances import Allowance
@@ -56,6 +56,8 @@ class _Kind(NamedTuple):
     proto: int
     work: Literal["write", "read", "read with locks"] | bytes
     """If they are not packed, a key."""
+    decider: int = 0
+    """If it fails, the keys of all members stay locked. So a group has none that would not need it anyway."""
 
 
 @dataclass(slots=True)
@@ -135,9 +137,16 @@ class Groups:
         ):  # they see each transaction whole
             return []
         if packed is None:
-            return [_Kind(database, proto, key) for key in _keys_of(commands)]
+            keys = _keys_of(commands)
+            decider = max(map(self._view.owner, map(keyspace.placement[database], keys)), default=0)
+            return [_Kind(database, proto, key, decider) for key in keys]
         member.raw, member.size, member.count = packed[1], len(packed[1]), count_in(packed)
-        return [_Kind(database, proto, "write" if writes else "read")]
+        return [_Kind(database, proto, "write", self._decider_of(member)) if writes else _Kind(database, proto, "read")]
+
+    def _decider_of(self, member: _Member) -> int:
+        placed = self._replica.machine.keyspace.placement.prefixes_in(member.transaction.database)
+        found = split_by_shard(member.raw, member.count, self._view.owners(), key_positions(), placed)
+        return 0 if found is None else max([shard for shard, _, _ in found[1]])
 
     # ------------------------------------------------------------ queues
     def _queue(self, kinds: list[_Kind]) -> _Queue:
@@ -176,12 +185,12 @@ class Groups:
 
     # ------------------------------------------------------------ groups
     def _run(self, members: list[_Member], end: Callable[[], None], *, reads: bool) -> None:
-        def ended(left: list[_Member] | None, bug: RaftKVError | None) -> None:
+        def ended(left: list[list[_Member]] | None, bug: RaftKVError | None) -> None:
             end()
             for member in members if bug else ():
                 member.finish(None, bug)
-            for half in (left[: len(left) // 2], left[len(left) // 2 :]) if left else ():
-                self._run(half, ignore, reads=reads)
+            for smaller in left or ():
+                self._run(smaller, ignore, reads=reads)
 
         if members := self._without_excluded(members):
             Task(self._replica.call_later, (self._read if reads else self._commit)(members), ended)
@@ -199,11 +208,11 @@ class Groups:
                 Task(self._replica.call_later, self._coordinator.run(member.alone(self._replica)), member.finish)
         return [member for member in members if member.deadline >= now] if may_group else []
 
-    async def _commit(self, members: list[_Member]) -> list[_Member]:
-        """Run a group as a transaction. Return its members if it has been refused."""
+    async def _commit(self, members: list[_Member]) -> list[list[_Member]]:
+        """Run a group as a transaction. Return the groups that take its place."""
         is_alone = len(members) == 1
         if (group := members[0].alone(self._replica) if is_alone else self._as_transaction(members)) is None:
-            return members
+            return _halves(members)
         started = self._replica.clock.monotonic()
         try:
             reply, failure = await self._coordinator.run(group), None
@@ -216,8 +225,12 @@ class Groups:
         elif reply.startswith(b"*"):
             for member, own in zip(members, _by_member(reply[reply.index(b"\n") + 1 :], members), strict=True):
                 member.finish(_reply_to(member, own), None)
+        elif failure is not None:
+            return _halves(members)
         else:
-            return members
+            for member in members:  # a runaway script must not cost the others their time
+                member.deadline += self._last_s
+            return [[member] for member in members]
         return []
 
     def _as_transaction(self, members: list[_Member]) -> Transaction | None:
@@ -238,8 +251,8 @@ class Groups:
             members=len(members),
         )
 
-    async def _read(self, members: list[_Member]) -> list[_Member]:
-        """Run one round without locks. Return the members whose replies are too large together."""
+    async def _read(self, members: list[_Member]) -> list[list[_Member]]:
+        """Run one round without locks. Return smaller groups for the members whose replies are too large together."""
         database, _, proto = members[0].transaction[:3]
         raw, count = _joined(members)
         allowance = Allowance(self._coordinator.allowances, len(raw))
@@ -259,10 +272,16 @@ class Groups:
             elif obstacle == Obstacle.LARGE and len(members) > 1:
                 large.append(member)
             else:
-                self._queue([_Kind(database, proto, "read with locks")]).waiting.append(member)
+                self._queue([_Kind(database, proto, "read with locks", self._decider_of(member))]).waiting.append(
+                    member
+                )
         if again:
             self._queue([_Kind(database, proto, "read")]).waiting.extendleft(reversed(again))
-        return large
+        return _halves(large)
+
+
+def _halves(members: list[_Member]) -> list[list[_Member]]:
+    return [members[: len(members) // 2], members[len(members) // 2 :]]
 
 
 def _take(waiting: deque[_Member]) -> Iterator[_Member]:

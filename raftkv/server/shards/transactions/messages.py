@@ -37,6 +37,7 @@ class Submission(Struct, frozen=True, array_like=True):
     """The size that the part's replies or values may have, or 0 for any (:mod:`.allowances`)."""
     despite_oom: bool = False
     """Whether the part holds the writes that a script may make while memory is full."""
+    is_group: bool = False
 
 
 class Answer(Struct, frozen=True, array_like=True):

@@ -9,8 +9,12 @@ from typing import Any, Final
 
 import msgspec
 
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.slots import data_command
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import WATCH, Group
+from raftkv.machine.packed import declarations_in, is_packed
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.outcomes import SMALL_REPLY_BYTES
@@ -84,6 +88,8 @@ class Participant:
             raise quarantined_error(refused, machine.keyspace, machine.cluster_version)
         if machine.refusal is not None and (refusal := machine.runner.transaction_refusal(order.part.commands)):
             raise refusal  # the order itself would take space on the full disk
+        if submission.is_group and machine.runner.growth.ceiling is not None and _may_amplify(order.part):
+            raise CommandError("each of these transactions needs its own check of maxmemory")
         if isinstance(order, orders.Prepare) and machine.transactions.lacks_room(order):
             return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log
         check_size = partial(self._check_size, submission.allowance)
@@ -187,6 +193,13 @@ class Participant:
             slot, state = replica.machine.keyspace.placement[registration.database](keys[0]), replica.state
             return Outcome("locked" if state.is_moving(slot) else "moved", slot=slot, shard=state.map.owner(slot))
         return Outcome("committed", index=index)
+
+
+def _may_amplify(part: Part) -> bool:
+    """Return whether a part can add far more data than its arguments."""
+    commands = part.commands
+    called = declarations_in(commands[0]) if is_packed(commands) else map(data_command, map(unwrap_script, commands))
+    return any(command is not None and command.growth in {Growth.AMPLIFYING, Growth.SCRIPT} for command in called)
 
 
 def _decoded(result: object) -> Any:

@@ -153,6 +153,11 @@ class World:
             assert self.now <= deadline, "timed out"
             function()
 
+    def stall(self, seconds):
+        """Let time pass in which nothing runs."""
+        self.now += seconds
+        self._timers = [(at + seconds, *rest) for at, *rest in self._timers]
+
     def wait(self, seconds):
         passed = []
         self.later(seconds, lambda: passed.append(True))

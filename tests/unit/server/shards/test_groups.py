@@ -6,13 +6,15 @@ from random import Random
 
 import pytest
 
-from raftkv.errors import RaftKVError
+from raftkv.errors import LimitError, RaftKVError
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.transaction_orders import Part, Prepare, TransactionId, transaction_group
+from raftkv.machine.transactions import discarded
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.shards import MoveSlots, Transaction, optimistic_reads
+from raftkv.server.shards.transactions.evaluation import Evaluation
 from raftkv.server.shards.transactions.reads import PACKED_BYTES_MAX
 from raftkv.store.slots import key_slot
 from raftkv.versions import LATEST
@@ -69,11 +71,11 @@ def random_command(rng):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_group_has_the_replies_and_effects_of_its_members_in_turn(world, seed):
+def test_a_group_has_the_replies_and_effects_of_its_members_in_turn(world, keys, seed):
     rng, single, proto = Random(seed), StateMachine(), 2 + seed % 2
     for _ in range(5):
-        members = [[["DEL", "k0", "k1"], *(random_command(rng) for _ in range(rng.randint(1, 3)))] for _ in range(8)]
-        members += [[["MSET", "k2", 1, "k3", 2]], [["del", "k2", "k2", "k4"]]]
+        members = [[["DEL", "k0", keys[2]], *(random_command(rng) for _ in range(rng.randint(1, 3)))] for _ in range(8)]
+        members += [[["MSET", "k2", 1, keys[2], 2]], [["del", "k2", "k2", keys[2]]]]
         for turn in members, [[[rng.choice(("MGET", "EXISTS")), "k1", f"k{at}", "k5"]] for at in range(12)]:
             outcomes = [submit(world, *commands, proto=proto) for commands in turn]
             world.until(lambda outcomes=outcomes: all(outcomes))
@@ -109,6 +111,30 @@ def test_a_shard_that_is_down_fails_only_the_members_that_need_it(world, keys, k
         pairs = [keys[:2], keys[1:]] * 3
         found = replies(world, [submit(world, [name, one, *values, other, *values]) for one, other in pairs])
         assert [getattr(reply, "code", "") for reply in found] == ["", "CLUSTERDOWN"] * 3
+
+
+def test_a_decider_that_fails_leaves_no_key_locked_of_those_that_do_not_need_it(world, keys):
+    bystander = key_on(world, 0, "bystander")
+    outcomes = [submit(world, ["MSET", bystander, 1, keys[1], 1]), submit(world, ["MSET", keys[0], 1, keys[2], 1])]
+    world.until(lambda: world[0].machine.transactions.prepared)
+    world[2].nodes[0].up = False  # it takes the next order, and never answers
+    assert replies(world, outcomes[:1]) == [b"OK"]
+    assert direct(world, "GET", bystander) == b"1"
+
+
+def test_a_runaway_script_does_not_use_up_the_time_of_the_others(world, keys, monkeypatch):
+    run_call = Evaluation.run
+
+    def slowly(evaluation, call):
+        if call.argv[-1] != b"runaway":
+            return run_call(evaluation, call)
+        world.stall(6)
+        raise discarded(LimitError("it was stopped"))
+
+    monkeypatch.setattr(Evaluation, "run", slowly)
+    outcomes = [submit(world, ["EVAL", COUNT, 2, *keys[:2], word], script_limit_s=60) for word in ("a", "b", "runaway")]
+    *counts, error = replies(world, outcomes)
+    assert (counts, error.message) == ([1, 2], "it was stopped")
 
 
 def test_a_key_that_stays_locked_holds_up_only_the_members_that_need_it(world, keys):
