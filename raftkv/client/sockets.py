@@ -30,7 +30,9 @@ READ_BYTES: Final = 64 * 1024
 size for which ``malloc`` makes system calls.
 """
 THREADS_ALONE: Final = 8
-"""Up to this many threads with the same batch key send their calls at once. Gathering so few costs more than it saves."""
+"""Up to this many threads that read from one node send their calls at once. Gathering so few costs more than it saves.
+So does gathering writes, which share a log entry anyway.
+"""
 _NOT_READY: Final = (BlockingIOError, SSLWantReadError, SSLWantWriteError)
 
 
@@ -263,7 +265,9 @@ class Pool:
                 self._release(slots, effect.address, connection, reusable=reusable)
 
     def perform_batched(self, effect: Exchange) -> Outcome:
-        """Like :meth:`perform`, but share the exchange with the threads that call at about the same time."""
+        """Like :meth:`perform`, but share a read with the threads that call at about the same time."""
+        if effect.batch_key is not None and effect.batch_key[1]:
+            return self.perform(effect)
         thread, callers = threading.get_ident(), self._callers.setdefault(effect.batch_key, set())
         if thread in callers:  # a signal handler or finalizer must not wait for the call that it has interrupted
             return self.perform(effect)

@@ -6,11 +6,9 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from chaos.cluster import wait_until
 from chaos.patches import Patch
-from raftkv.client import AsyncRaftKV, RaftKV, batching
+from raftkv.client import AsyncRaftKV, batching
 from raftkv.client.batching import Batch
 from tests.injected import faults
 from tests.integration.client.lost_replies import LOST
@@ -18,31 +16,20 @@ from tests.integration.client.lost_replies import LOST
 CALLERS = 16
 
 
-@pytest.fixture(params=["threads", "tasks"])
-def count_until(request):
-    """Return a function that lets callers increment their own keys until ``stop`` is set, and checks every reply."""
+def count_until(addresses, keys, stop):
+    """Let tasks increment their own keys until ``stop`` is set, and check every reply."""
 
-    def in_threads(addresses, keys, stop):
-        def count(key):
-            value = 0
-            while not stop.is_set():
-                assert client.incr(key) == (value := value + 1)
-            assert int(client.get(key)) == value
+    async def count(client, key):
+        value = 0
+        while not stop.is_set():
+            assert await client.incr(key) == (value := value + 1)
+        assert int(await client.get(key)) == value
 
-        with RaftKV(addresses, deadline_s=60) as client, ThreadPoolExecutor(len(keys)) as pool:
-            list(pool.map(count, keys))
-
-    async def in_tasks(addresses, keys, stop):
-        async def count(key):
-            value = 0
-            while not stop.is_set():
-                assert await client.incr(key) == (value := value + 1)
-            assert int(await client.get(key)) == value
-
+    async def in_tasks():
         async with AsyncRaftKV(addresses, deadline_s=60) as client:
-            await asyncio.gather(*map(count, keys))
+            await asyncio.gather(*(count(client, key) for key in keys))
 
-    return in_threads if request.param == "threads" else lambda *arguments: asyncio.run(in_tasks(*arguments))
+    asyncio.run(in_tasks())
 
 
 def lose_a_batch(monkeypatch, fault):
@@ -77,13 +64,13 @@ def run_until(recovered, count_until, addresses, keys):
             recovered.set()
 
 
-def test_batched_writes_run_once_although_the_leader_is_killed(make_cluster, count_until, monkeypatch):
+def test_batched_writes_run_once_although_the_leader_is_killed(make_cluster, monkeypatch):
     cluster = make_cluster(fsync="no")
     recovered = lose_a_batch(monkeypatch, lambda _: cluster.kill(cluster.leader()))
     run_until(recovered, count_until, cluster.addresses, [f"n{number}" for number in range(CALLERS)])
 
 
-def test_batched_writes_run_once_although_their_slot_moves(sharded, count_until, monkeypatch, request):
+def test_batched_writes_run_once_although_their_slot_moves(sharded, monkeypatch, request):
     """The slot holds half of the keys. Their callers must fetch the lost replies from the shard that it has left."""
     tag = sharded.key_in(0, request.node.callspec.id)
     keys = [f"{{{tag}}}{at}" if at % 2 else sharded.key_in(0, f"{tag}:{at}:") for at in range(CALLERS)]

@@ -186,11 +186,10 @@ def test_threads_share_an_exchange_and_survive_an_interrupt_of_its_sender(cluste
         client._pool._batcher.join, client._pool._exchange = counted, interrupted
         with client.watch("k"):  # the batch stays open while it waits for this connection
             sent = record(client)
-            futures = [pool.submit(client.incr, f"n{number}") for number in range(count)]
+            futures = [pool.submit(client.get, "k") for _ in range(count)]
             assert all(joined.acquire(timeout=20) for _ in range(count - alone))
-        assert [future.result() for future in futures if not future.exception()] == [1] * (count - is_interrupted)
+        assert [future.result() for future in futures if not future.exception()] == [b"v"] * (count - is_interrupted)
     assert max(map(len, sent)) == count - alone
-    assert len(cluster.store.applied) == 1 + count
 
 
 def test_a_thread_keeps_its_deadline_and_gives_up_a_batch_that_nobody_sends(cluster, monkeypatch):
@@ -199,9 +198,10 @@ def test_a_thread_keeps_its_deadline_and_gives_up_a_batch_that_nobody_sends(clus
         client.set("k", "v")
         with monkeypatch.context() as patched:
             patched.setattr(client._pool, "_send", lambda _batch: None)
-            with pytest.raises(NoLeaderError):  # it has definitely not run
-                client.incr("n")
-        assert client.incr("n") == 1
+            with pytest.raises(NoLeaderError):
+                client.get("k")
+            assert client.incr("n") == 1  # a write is not batched
+        assert client.get("k") == b"v"
 
 
 def start(driver, *words):
