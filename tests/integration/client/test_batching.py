@@ -70,9 +70,9 @@ def test_batched_writes_run_once_although_the_leader_is_killed(make_cluster, mon
     run_until(recovered, count_until, cluster.addresses, [f"n{number}" for number in range(CALLERS)])
 
 
-def test_batched_writes_run_once_although_their_slot_moves(sharded, monkeypatch, request):
+def test_batched_writes_run_once_although_their_slot_moves(sharded, monkeypatch):
     """The slot holds half of the keys. Their callers must fetch the lost replies from the shard that it has left."""
-    tag = sharded.key_in(0, request.node.callspec.id)
+    tag = sharded.key_in(0, "tasks")
     keys = [f"{{{tag}}}{at}" if at % 2 else sharded.key_in(0, f"{tag}:{at}:") for at in range(CALLERS)]
     recovered = lose_a_batch(monkeypatch, lambda _: sharded.move_key(tag, 1))
     run_until(recovered, count_until, sharded[0].addresses, keys)
