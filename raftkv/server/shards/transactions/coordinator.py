@@ -482,9 +482,8 @@ class TransactionCoordinator:
             try:
                 answers = await self._open_round(attempt, plan, plan.parts, took_s)
             except RaftKVError as error:
-                if error.code in _TRANSIENT or not attempt.findings.may_guess:
+                if error.code in _TRANSIENT or not attempt.findings.note_refusal(error):
                     raise
-                attempt.findings.may_guess = False
                 raise _RestartError("") from None
 
     async def _open_round(

@@ -17,8 +17,10 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.hooks.hook import RejectedError
 from raftkv.machine.shards.transaction_orders import Part
+from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.replies import Reply
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.streaming import Pieces
@@ -67,6 +69,17 @@ class Findings:
     """Whether a script has called a command such as KEYS, for which the next attempt locks all slots of all shards."""
     is_full: bool = False
     """Whether a shard has refused a script's writes for lack of memory."""
+    detail: Detail = Detail.IF_SMALL
+    """Which values to copy."""
+
+    def note_refusal(self, error: RaftKVError) -> bool:
+        """Note that a shard has refused an open round, and return whether another attempt can get further."""
+        if error.message.startswith(f"{DISCARDED}{RejectedError.code} ") and self.detail is Detail.IF_SMALL:
+            self.detail = Detail.IF_FITTING  # a script can catch the refusal of a check only if that runs on a copy
+            self.needs = {key_ref: Need(*key_ref, self.detail) for key_ref in self.needs}
+            return True
+        may_have_guessed, self.may_guess = self.may_guess, False
+        return may_have_guessed
 
 
 class Tried(NamedTuple):
@@ -215,7 +228,7 @@ class Run:
         if (need := self._exploration.needs.get(key_ref)) is None:
             self._blind_guesses[key_ref] = count = self._blind_guesses.get(key_ref, 0) + 1
             if key_ref not in self.wanted or count == GUESSES_MAX:
-                detail = Detail.IF_SMALL if count < GUESSES_MAX else Detail.IF_FITTING
+                detail = self._exploration.findings.detail if count < GUESSES_MAX else Detail.IF_FITTING
                 self.wanted[key_ref] = self.used[key_ref] = Need(*key_ref, detail)
                 self.first_miss = self.first_miss if self.has_guessed else self._calls
                 self._guess()

@@ -175,7 +175,7 @@ class TransactionPlan:
             if not is_flush(call.command):
                 check_may_precede(call)
         declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
-        needs = {key_ref: Need(*key_ref, Detail.IF_SMALL) for key_ref in declared} | findings.needs
+        needs = {key_ref: Need(*key_ref, findings.detail) for key_ref in declared} | findings.needs
         if findings.reads_all_keys:  # this round does not check who owns a key, so it reads none
             self._shards, needs = sorted(self._all_shards), {}
         written = () if self.only_reads else {key for _, key in needs}

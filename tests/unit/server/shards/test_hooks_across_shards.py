@@ -23,6 +23,7 @@ redis.register_function('if_open', function()
 end)
 redis.register_function('fail', function() redis.call('INCR', 'before') error('broken') end)
 redis.register_function('short', function(keys) return redis.call('STRLEN', keys[1]) < 3 or 'too long' end)
+redis.register_function('no_x', function(keys) return redis.call('LINDEX', keys[1], -1) ~= 'x' or 'an x' end)
 redis.register_function('mirror', function(keys, args) redis.call('SET', 'checked', args[3]) end)
 redis.register_function('again', function(keys) redis.call('INCR', keys[1] .. 'x') end)
 redis.register_function('size', function() redis.call('SET', 'size', redis.call('DBSIZE')) end)
@@ -114,6 +115,16 @@ def test_a_check_refuses_the_write_of_a_hook_on_another_shard(world):
         assert "too long" in str(world.compare(["SET", key, "long"]))
         text = "redis.call('INCR', 'runs') local found = redis.pcall('SET', ARGV[1], 'long') return {redis.call('GET', ARGV[1]), found}"
         assert world.compare(["EVAL", text, 0, key])[0] == b"ok"
+
+
+@pytest.mark.parametrize("call", ["call", "pcall"])
+def test_a_script_gets_the_refusal_of_a_check_on_a_large_value(world, call):
+    keys = keys_on_each(world)
+    world.load(*(["RPUSH", key, *LARGE] for key in keys))
+    hook(world, "key*", "CHECK", "no_x")
+    text = f"for _, key in ipairs(ARGV) do redis.{call}('RPUSH', key, 'x') end return redis.call('INCR', 'runs')"
+    reply = world.compare(["EVAL", text, 0, *keys])
+    assert reply == 1 if call == "pcall" else "The script was rolled back" in str(reply)
 
 
 @pytest.mark.parametrize("items", [["a"], LARGE])
