@@ -59,7 +59,7 @@ def comparison(
 
 def summary(figures: Mapping[str, Sequence[float]]) -> dict[str, float]:
     """Return the mean and the worst of each ratio. Nothing is returned unless ``figures`` has every workload."""
-    found = {}
+    found: dict[str, float] = {}
     for ratio in (TO_REDIS, TO_ONE_SHARD, BUSIEST):
         names = [f"{NAME}/{workload}: {ratio}" for workload in WORKLOADS]
         if all(name in figures for name in names):

@@ -88,7 +88,7 @@ class _Connection(asyncio.Protocol):
     def send(self, commands: Sequence[Command]) -> asyncio.Future[list[object]]:
         self._count, self._replies = len(commands), list[object]()
         self._answered: asyncio.Future[list[object]] = asyncio.get_running_loop().create_future()
-        self.transport.write(b"".join(map(hiredis.pack_command, commands)))
+        self.transport.write(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]  # its stub takes one word
         return self._answered
 
     def data_received(self, data: bytes) -> None:
