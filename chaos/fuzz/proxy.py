@@ -28,6 +28,7 @@ from raftkv.commands.registry import Argv
 from raftkv.fast import advance_replies
 from raftkv.hooks.failures import FAILURES_MAX
 from raftkv.machine import batch
+from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.typed import Map, Parser
 
 REPLY: Final = "the proxy replies differently"
@@ -39,6 +40,7 @@ _MARKER_DATABASE: Final = 9
 _DURATION: Final = re.compile(rb"execution_time\r\n(\$[0-9]+\r\n|,)[-+.e0-9]+")
 _INDEX_SIZES: Final = re.compile(rb"(num_terms|_mb|bytes_per_record_avg)\r\n(\$[0-9]+\r\n|[:,])[-+.e0-9]+")
 """FT.INFO adds up what each shard stores, also in a script."""
+_REJECTED: Final = b"-EXECABORT %bREJECTED " % DISCARDED.encode()
 _READS: Final = (b"PEXPIRETIME @".split(), b"XINFO STREAM @ FULL COUNT 0".split(), b"DUMP @".split())
 _CHANNEL: Final = b"__keyspace@"
 
@@ -89,6 +91,8 @@ def _outcomes(commands: Sequence[Argv], replies: Sequence[bytes]) -> Iterator[tu
         if argv == [b"EXEC"] and reply.startswith(b"*%d\r\n" % len(queued)):
             yield argv, len(queued)
             yield from ((call, _comparable(call, item)) for call, item in zip(queued, _elements(reply), strict=True))
+        elif argv == [b"EXEC"] and len(queued) > 1 and reply.startswith(_REJECTED):  # hooks may refuse several commands
+            yield argv, _REJECTED
         else:
             yield argv, _comparable(argv, reply)
         queued = [*queued, argv] if reply == b"+QUEUED\r\n" else []
