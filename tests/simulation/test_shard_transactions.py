@@ -48,6 +48,7 @@ IN_CI = {
     ("reads without locks", "rival"),
     ("reads without locks", "move decider"),
     ("reads without locks", "kill participant"),
+    ("reads at an expiry", "delete"),
 }
 REPLICATED = ("two shards", "two rounds", "session")
 """The kinds that the soak also runs on shards of three nodes. In CI, ``test_shards.py`` runs transactions on those."""
@@ -80,6 +81,7 @@ BUGS = {
     "group-order": ("group", "read", "reply"),
     "read-changed": ("reads without locks", "sweep", "not serializable"),
     "read-locked": ("group", "audit", "not serializable"),
+    "read-expired": ("reads at an expiry", "delete", "not serializable"),
     "recover-locks": ("two shards", "kill coordinator", "left behind"),
     "recover-decision": ("two shards", "kill coordinator", "left behind"),
 }
@@ -99,7 +101,7 @@ def _cases():
 @pytest.mark.parametrize(("kind", "interruption", "nodes"), [*_cases()])
 def test_a_transaction_survives_an_interruption_at_every_step(kind, interruption, nodes):
     result = passing(plan_of(kind, interruption, nodes))
-    if kind == "reads without locks":  # it logs nothing, and only a message that is sent can be delayed
+    if kind in {"reads without locks", "reads at an expiry"}:  # it logs nothing, and only a message that is sent can be delayed
         assert len(result.done) >= len(KINDS[kind].shards)
         return
     assert len(result.done) >= 3 * len(KINDS[kind].shards)

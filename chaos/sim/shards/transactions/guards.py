@@ -260,6 +260,10 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
         "a read without locks sees a transaction on its decider, but not its prepared part",
         (optimistic_reads, "_locked", _none),
     ),
+    "read-expired": GuardSwitch(
+        "a read without locks sees an expiry, but not an earlier write to another shard",
+        (optimistic_reads, "_expired", _none),
+    ),
     "recover-locks": GuardSwitch("the locks of a dead coordinator stay", (Recovery, "_resolve", _skip)),
     "recover-decision": GuardSwitch("the decision of a dead coordinator stays", (Recovery, "_finish", _skip)),
 }

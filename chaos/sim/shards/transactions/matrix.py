@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any, Final, Literal, NamedTuple, cast
+from unittest import mock
 
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.node import Node
@@ -44,6 +45,7 @@ from raftkv.server.disk import alarm_group
 from raftkv.server.shards import Change, MoveSlots, Transaction
 from raftkv.store.pieces import PIECE_BYTES
 from raftkv.store.slots import key_slot
+from raftkv.util.callbacks import ignore
 
 SHARDS: Final = 3
 RELEASE_S: Final = 3.0
@@ -65,7 +67,17 @@ class Kind(NamedTuple):
 
     shards: tuple[int, ...]
     form: Literal[
-        "multi", "watch", "script", "rename", "large rename", "lease", "lease script", "reads", "group", "free reads"
+        "multi",
+        "watch",
+        "script",
+        "rename",
+        "large rename",
+        "lease",
+        "lease script",
+        "reads",
+        "group",
+        "free reads",
+        "expiry",
     ]
     retry: Retry = "never"
 
@@ -88,6 +100,7 @@ KINDS: Final = {
     "large value": Kind((2, 0), "large rename", "once"),
     "group": Kind((0, 2), "group"),
     "reads without locks": Kind((0, 2), "free reads"),
+    "reads at an expiry": Kind((0, 2), "expiry"),
 }
 ROLES: Final = ("coordinator", "participant", "decider")
 FAULTS: Final = (*(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES), "cancel coordinator")
@@ -100,6 +113,7 @@ INTERRUPTIONS: Final = {
     "large rename": (*FAULTS, "late", "orphan", "snapshot", "alarm"),
     "group": (*FAULTS, *DELAYS, "read", "write", "rival", "audit"),
     "free reads": (*FAULTS, *DELAYS, "write", "rival", "sweep"),
+    "expiry": ("delete",),
 }
 """By form. All but the faults delay a step, and use the time for what their names say. An orphan is a late step whose
 coordinator is dead. In a stall, it is paused while the keys are written. A sweep writes them one by one, and an
@@ -191,7 +205,7 @@ class CrashMatrix(ShardedSimulation):
         self._keys = [self._new_key(shard) for shard in self._kind.shards]
         self._history, earlier, self._logged = AppendHistory(self), self._logged, []
         self._client = self._new_client()
-        self._client.joins_groups = self._kind.form in {"group", "free reads"}
+        self._client.joins_groups = self._kind.form in {"group", "free reads", "expiry"}
         home = self._shard(self._kind.shards[-1] if self._kind.retry == "session" else 1)
         self._coordinator = self._client.first = min(home.nodes, key=lambda node: node is home.leader())
         self._steps_left, self._ended_s = step, self.scheduler.now
@@ -236,6 +250,8 @@ class CrashMatrix(ShardedSimulation):
             return self._begin_rename()
         if "lease" in kind.form:
             return self._begin_lease()
+        if kind.form == "expiry":
+            return self._begin_expiry()
         if kind.form == "group":
             for own in keys, keys[::-1], keys[:1]:
                 (member := self._new_client()).first = self._coordinator
@@ -290,6 +306,24 @@ class CrashMatrix(ShardedSimulation):
 
         client.write([[b"SET", lease, b"0", b"PX", b"%d" % ttl_ms]], renew)
         return lambda: check_lease(self.query(0, lease, [b"PTTL", lease]))
+
+    def _begin_expiry(self) -> Callable[[], None]:
+        client, (first, second), done, steps = self._client, self._keys, self._expect(), self._steps_left
+        replies: list[Any] = []
+
+        def read(_reply: object) -> None:
+            client.first, self._steps_left = self._coordinator, steps
+            client.transact(single(b"MGET", first, second), "never", lambda reply: done(replies.append(reply)))
+
+        def check() -> None:
+            if replies == [[b"1", None]]:
+                raise Violation("not serializable", "a read saw an expiry, but not an earlier DEL")
+
+        self._steps_left = 0
+        client.write(
+            [[b"SET", first, b"1"]], lambda _: client.write([[b"SET", second, b"1", b"PX", b"%d" % LEASE_MS]], read)
+        )
+        return check
 
     # -- steps
     def _on_order(self, member: Node, order: TransactionOrder) -> None:
@@ -367,6 +401,10 @@ class CrashMatrix(ShardedSimulation):
                 self._in_turn(client, [*map(client.append_to, keys)])
             case "sweep":  # once the other steps have run
                 self.scheduler.after(DELAY_S / 4, self._in_turn, client, [*map(client.append_to, keys)])
+            case "delete":  # and the last key expires, but its leader is too busy to remove it
+                (busy := mock.patch.object(self._leader(self._kind.shards[-1]), "keep_time", ignore)).start()
+                self.scheduler.after(1.1 * DELAY_S, busy.stop)
+                self.scheduler.after(DELAY_S / 4, client.write, [[b"DEL", keys[0]]], self._expect())
             case "audit":
                 client.run_multi(reads, "never", self._expect())
             case "read":
