@@ -3,7 +3,7 @@
 request       what a client asks for
 groups        runs the waiting transactions as one; ``single_keys`` lets it pack MGET and the like
 optimistic_reads  reads them without locks
-coordinator   takes a transaction through the protocol, on the client's node
+coordinator   takes a transaction through the protocol, on the client's node; ``attempts`` has its state
 plan          divides it into one part per shard; ``replies`` joins their replies, and ``values`` reads for it
 streaming     carries large values in pieces
 messages      the calls to the participants

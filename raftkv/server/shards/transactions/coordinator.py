@@ -10,15 +10,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
-from raftkv.access.permissions import SCRIPTS
-from raftkv.access.scripts import unwrap_script
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.errors import (
     NEEDS_OTHER_SLOTS,
@@ -51,6 +49,18 @@ from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
 from raftkv.server.shards.tasks import Operation, Steps, Task, gather
 from raftkv.server.shards.transactions.allowances import Allowance, Allowances
+from raftkv.server.shards.transactions.attempts import (
+    Attempt,
+    ChangedError,
+    LargeError,
+    Origin,
+    QueuedError,
+    RestartError,
+    RetryError,
+    Timeouts,
+    UnreadError,
+    is_script,
+)
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
 from raftkv.server.shards.transactions.exploration import Findings
@@ -80,8 +90,6 @@ from raftkv.versions import OPEN_ROUNDS, PACKED_COMMANDS, TRANSACTION_SUMS
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
 """The slowest progress that the timeouts allow for, and what each word of a command counts besides its bytes."""
-SCRIPT_S: Final = 5.0
-"""The least that the timeouts allow for scripts, once an order with one has not been answered in time."""
 TRANSFER_S_MAX: Final = 2.0
 """The most that they allow for large replies."""
 RENEW_S: Final = PATIENCE_MS / 4000
@@ -107,121 +115,6 @@ _RESERVED: Final = (
 )
 
 
-class _RetryError(BusyError):
-    """The attempt has aborted, and another may succeed."""
-
-
-class _QueuedError(_RetryError):
-    """The attempt has not reached the front of a moving queue for locks, or was redirected."""
-
-
-class _LargeError(_RetryError):
-    """The attempt has exceeded its allowance."""
-
-
-class _UnreadError(_RetryError):
-    """A part cannot be read outside the log, so the next attempt has all parts measured in the log."""
-
-
-class _RestartError(_RetryError):
-    """The attempt has found that a script must run in another way. Each way is taken only once."""
-
-
-class _ChangedError(RaftKVError):
-    """A watched key has changed, or has left the shard that was watching it."""
-
-
-@dataclass(slots=True)
-class _Origin:
-    """Numbers the attempts, and knows which of them still need their outcomes."""
-
-    name: bytes
-    last: int = 0
-    open: dict[int, None] = field(default_factory=dict)
-
-    @property
-    def finished_below(self) -> int:
-        return next(iter(self.open), self.last + 1)
-
-
-@dataclass(slots=True)
-class _Timeouts:
-    """What all attempts at a transaction share."""
-
-    began: float
-    deadline: float
-    is_unanswered: bool = False
-    """Whether an order has timed out."""
-    script_s_max: float = 0.0
-    run_s: float = 0.0
-    """The longest that this node has taken to run the commands once."""
-    transfer_s: float = 0.0
-
-    def on_run(self, took_s: float) -> None:
-        """Allow for slow scripts. The shards may have given up on this attempt, but will wait for the next."""
-        self.deadline += 2 * max(took_s - self.run_s, 0)
-        self.run_s = max(self.run_s, took_s)
-
-    def on_transfer(self, age_s: float) -> None:
-        """Allow for an attempt that is still carrying values at this age, and for one more like it."""
-        self.deadline += 2 * max(age_s - self.transfer_s, 0)
-        self.transfer_s = max(self.transfer_s, age_s)
-
-    def on_unanswered(self, transaction: Transaction) -> None:
-        """Allow for a script that keeps its shard from answering. Doing so from the start would slow every failover."""
-        if not self.is_unanswered and any(map(_is_script, transaction.commands)):
-            self.deadline += 2 * SCRIPT_S + transaction.script_limit_s
-            self.script_s_max = SCRIPT_S + transaction.script_limit_s
-        self.is_unanswered = True
-
-    def script_s(self, now: float) -> float:
-        """Return what the next attempt allows for scripts, which may have taken all the time so far."""
-        return min(max(SCRIPT_S, min(2 * (now - self.began), self.deadline - now)), self.script_s_max)
-
-
-@dataclass(slots=True)
-class _Attempt:
-    transaction: Transaction
-    origin: _Origin
-    id: TransactionId
-    timeouts: _Timeouts
-    extra_s: float
-    """What the timeouts allow for its size."""
-    hints: dict[int, int]
-    """The owners that redirects have named to any attempt at the transaction, by slot."""
-    findings: Findings
-    began: float
-    decider: int = 0
-    locked: list[int] = field(default_factory=list)
-    """The shards that may hold locks, for as long as the attempt may be aborted."""
-    keeps_outcomes: bool = False
-    """Whether it may have committed for a client that can retry, whose reply is built from the shards' outcomes."""
-    is_confirming: bool = False
-    """Whether it ends only with the ``Confirm`` that stores that reply."""
-    read: dict[int, list[bytes]] | None = None
-    """The replies so far by shard, for as long as every part has been read outside the log."""
-    may_read: bool = True
-    is_despite_oom: bool = False
-    allowance: int = 0
-    """The size that its replies may have, or 0 for any. Its values may take as much, and its effects twice that."""
-    used: dict[int, int] = field(default_factory=dict)
-    """How much of that each shard has taken."""
-    keepers: tuple[int, ...] = ()
-    """The shards that may keep large replies for it."""
-    heard: dict[int, float] = field(default_factory=dict)
-    """When each shard was last sent a round."""
-    staged: set[tuple[int, bytes]] = field(default_factory=set)
-    """The values that it has sent, by shard and name."""
-
-    @property
-    def deadline(self) -> float:
-        return self.timeouts.deadline
-
-    @property
-    def outcome_deadline(self) -> float:
-        return self.deadline + self.transaction.outcome_timeout_s
-
-
 @dataclass(slots=True)
 class TransactionCounters:
     """What this process has coordinated."""
@@ -243,7 +136,7 @@ class TransactionCoordinator:
 
     def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc, gossip: Gossip, completion: Completion) -> None:
         self._replica, self._view, self._rpc, self._gossip, self._completion = replica, view, rpc, gossip, completion
-        self._origin = _Origin(xxh3_64_digest(replica.run_id))
+        self._origin = Origin(xxh3_64_digest(replica.run_id))
         self._offset_ms = 0
         """The latest time of any shard, minus this node's monotonic time. Its own wall clock may be wrong."""
         self.counters = TransactionCounters()
@@ -263,11 +156,11 @@ class TransactionCoordinator:
     async def _run(self, transaction: Transaction, size: int, allowance: Allowance) -> bytes:
         clock, extra_s = self._replica.clock, size / BYTES_PER_S
         retries = Retries(PAUSES_S, clock.monotonic, clock.monotonic() + transaction.timeout_s + 2 * extra_s)
-        timeouts = _Timeouts(clock.monotonic(), retries.deadline)
+        timeouts = Timeouts(clock.monotonic(), retries.deadline)
         hints: dict[int, int] = {}
         findings = Findings(transaction.has_left_slots)
         is_lookup = transaction.once is not None and not transaction.commands
-        refusal: RaftKVError | None = _ChangedError("") if is_lookup else None
+        refusal: RaftKVError | None = ChangedError("") if is_lookup else None
         may_read, is_cramped = True, False
         if 0 < allowance.size < size:
             await allowance.wait_for(allowance.size, retries.deadline)
@@ -285,15 +178,15 @@ class TransactionCoordinator:
             attempt.allowance, attempt.may_read, is_cramped = allowance.size, may_read, False
             try:
                 return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
-            except _LargeError:
+            except LargeError:
                 is_cramped = True
-            except _UnreadError:
+            except UnreadError:
                 may_read = False
-            except _RestartError:
+            except RestartError:
                 timeouts.deadline += clock.monotonic() - attempt.began
-            except _RetryError as error:
+            except RetryError as error:
                 retries.deadline = timeouts.deadline
-                if retries.left_s() <= 0 or (transaction.members > 1 and not isinstance(error, _QueuedError)):
+                if retries.left_s() <= 0 or (transaction.members > 1 and not isinstance(error, QueuedError)):
                     raise BusyError(error.message) from None
             except RaftKVError as error:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
@@ -318,43 +211,43 @@ class TransactionCoordinator:
 
     # ------------------------------------------------------------ attempts
     def _begin(
-        self, transaction: Transaction, timeouts: _Timeouts, extra_s: float, hints: dict[int, int], findings: Findings
-    ) -> _Attempt:
+        self, transaction: Transaction, timeouts: Timeouts, extra_s: float, hints: dict[int, int], findings: Findings
+    ) -> Attempt:
         origin, now = self._origin, self._replica.clock.monotonic()
         origin.last += 1
         origin.open[origin.last] = None
         self._learn_time(self._replica.machine.stamp_ms)
         name = TransactionId(origin.name, origin.last, int(1000 * now) + self._offset_ms)
-        return _Attempt(transaction, origin, name, timeouts, extra_s, hints, findings, now)
+        return Attempt(transaction, origin, name, timeouts, extra_s, hints, findings, now)
 
     def _learn_time(self, time_ms: int) -> None:
         if time_ms:
             offset_ms = time_ms - int(1000 * self._replica.clock.monotonic())
             self._offset_ms = max(self._offset_ms, offset_ms) if self._offset_ms else offset_ms
 
-    def _abort(self, attempt: _Attempt, locked: list[int]) -> None:
+    def _abort(self, attempt: Attempt, locked: list[int]) -> None:
         while locked:  # if this fails, the shard's leader resolves the transaction
             Task(self._replica.call_later, self._completion.insist(locked.pop(), orders.Abort(attempt.id), 0))
 
-    def _end(self, attempt: _Attempt) -> None:
+    def _end(self, attempt: Attempt) -> None:
         self._abort(attempt, attempt.locked)
         if not attempt.is_confirming:
             self._let_go(attempt, not attempt.keeps_outcomes)
 
-    def _let_go(self, attempt: _Attempt, is_finished: bool) -> None:
+    def _let_go(self, attempt: Attempt, is_finished: bool) -> None:
         """Let the shards drop an attempt's outcomes if no retry can need them, and otherwise leave them to expire."""
         if is_finished:
             del attempt.origin.open[attempt.id.sequence]
             for shard in attempt.keepers:
                 self._completion.forget(shard, attempt.id)
         elif attempt.origin is self._origin:  # the shards keep the old origin's outcomes until they expire
-            self._origin = _Origin(xxh3_64_digest(self._origin.name))
+            self._origin = Origin(xxh3_64_digest(self._origin.name))
 
     def _owner(self, hints: dict[int, int], slot: int) -> int:
         listed = self._view.directory.shard(hints[slot]) if slot in hints else None
         return self._view.owner(slot) if listed is None or listed.state == "retired" else listed.number
 
-    def _plan(self, attempt: _Attempt) -> TransactionPlan:
+    def _plan(self, attempt: Attempt) -> TransactionPlan:
         transaction, hints = attempt.transaction, attempt.hints
         if is_packed(transaction.commands):
             check_can_wait(self._replica.machine, attempt.began - attempt.timeouts.began)
@@ -399,10 +292,10 @@ class TransactionCoordinator:
             return self._owner(hints, slot_of(transaction.pop.keys[-1]))
         return None if transaction.session is None else self._replica.state.number or 0
 
-    async def _attempt(self, attempt: _Attempt) -> bytes:
+    async def _attempt(self, attempt: Attempt) -> bytes:
         transaction = attempt.transaction
         if self._replica.state.number is None and any(item.shard for item in transaction.watches):
-            raise _ChangedError("")  # that shard has retired, and this one can no longer lock
+            raise ChangedError("")  # that shard has retired, and this one can no longer lock
         plan = self._plan(attempt)
         if transaction.pop is not None and not transaction.commands:
             return await self._lock_for_pop(attempt, plan, transaction.pop)
@@ -428,7 +321,7 @@ class TransactionCoordinator:
             if prepares_all or shard != decider or shard != max(parts):
                 answers[shard] = await self._prepare(attempt, plan, shard, parts[shard], is_open=plan.is_open)
         if plan.locks_everything and plan.needs_same_catalog and len({item.revision for item in answers.values()}) > 1:
-            raise _RetryError("a change of the indexes has not reached every shard; nothing was done, try again")
+            raise RetryError("a change of the indexes has not reached every shard; nothing was done, try again")
         if not plan.is_final:
             if plan.may_miss_code(max(answer.revision for answer in answers.values())):
                 await self._replica.barrier()
@@ -436,7 +329,7 @@ class TransactionCoordinator:
             parts = _with_watches(plan.parts, transaction)
             await self._prepare_all(attempt, plan, {shard: part for shard, part in parts.items() if shard != decider})
         if 0 < attempt.allowance < sum(attempt.used.values()):  # the final round asks all shards at once
-            raise _LargeError("")
+            raise LargeError("")
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
         reply = await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
@@ -445,7 +338,7 @@ class TransactionCoordinator:
                 await self.publish_catalog()
         return reply
 
-    async def _lock_for_pop(self, attempt: _Attempt, plan: TransactionPlan, pop: Pop) -> bytes:
+    async def _lock_for_pop(self, attempt: Attempt, plan: TransactionPlan, pop: Pop) -> bytes:
         attempt.decider, attempt.allowance = self._decider(attempt.transaction, attempt.hints) or 0, 0
         answers = [await self._prepare(attempt, plan, *item, is_open=False) for item in sorted(plan.parts.items())]
         if [value.key for value in decode_values(answer.values for answer in answers)] == pop.keys[-1:]:
@@ -457,7 +350,7 @@ class TransactionCoordinator:
                 attempt.locked = others
         return b""
 
-    async def _compute(self, attempt: _Attempt, plan: TransactionPlan, answers: dict[int, Answer]) -> None:
+    async def _compute(self, attempt: Attempt, plan: TransactionPlan, answers: dict[int, Answer]) -> None:
         """Run the commands here, with as many open rounds as they need, until the plan has its final parts."""
         clock, base_s = self._replica.clock, attempt.extra_s
         attempt.heard, transaction = dict.fromkeys(answers, attempt.began), attempt.transaction
@@ -471,9 +364,9 @@ class TransactionCoordinator:
             attempt.extra_s = max(attempt.extra_s, base_s + took_s + size / BYTES_PER_S)
             attempt.used.clear()
             if 0 < attempt.allowance < max(plan.result_bytes // 2, plan.value_bytes, len(plan.layout())):
-                raise _LargeError("")
+                raise LargeError("")
             if plan.must_restart:
-                raise _RestartError("")
+                raise RestartError("")
             if not plan.is_final and clock.monotonic() > deadline:
                 raise LimitError(_TOO_MANY_ROUNDS)
             deadline += await self._carry_values(attempt, plan)
@@ -484,10 +377,10 @@ class TransactionCoordinator:
             except RaftKVError as error:
                 if error.code in _TRANSIENT or not attempt.findings.note_refusal(error):
                     raise
-                raise _RestartError("") from None
+                raise RestartError("") from None
 
     async def _open_round(
-        self, attempt: _Attempt, plan: TransactionPlan, parts: dict[int, Part], next_s: float
+        self, attempt: Attempt, plan: TransactionPlan, parts: dict[int, Part], next_s: float
     ) -> dict[int, Answer]:
         """Send ``parts``. An empty part renews the locks of each other shard that could lose patience in ``next_s``."""
         now = self._replica.clock.monotonic()
@@ -496,7 +389,7 @@ class TransactionCoordinator:
         attempt.heard |= dict.fromkeys(parts, now)
         return await self._prepare_all(attempt, plan, parts, is_open=True)
 
-    async def _carry_values(self, attempt: _Attempt, plan: TransactionPlan) -> float:
+    async def _carry_values(self, attempt: Attempt, plan: TransactionPlan) -> float:
         """Fetch and stage the large values that a plan needs next. Return the time taken, which no timeout counts."""
         clock, fetch = self._replica.clock, partial(self._fetch, attempt)
         started = clock.monotonic()
@@ -515,18 +408,18 @@ class TransactionCoordinator:
                     await self._submit_undecided(attempt, shard, Submission(order))
         return clock.monotonic() - started
 
-    async def _keep_locks(self, attempt: _Attempt, plan: TransactionPlan) -> None:
+    async def _keep_locks(self, attempt: Attempt, plan: TransactionPlan) -> None:
         attempt.timeouts.on_transfer(self._replica.clock.monotonic() - attempt.began)
         await self._open_round(attempt, plan, {}, 0)
 
-    async def _fetch(self, attempt: _Attempt, fetch: Fetch) -> Batch:
+    async def _fetch(self, attempt: Attempt, fetch: Fetch) -> Batch:
         shard = self._owner(attempt.hints, self._replica.machine.keyspace.placement[fetch.database](fetch.key))
         try:
             return await self._rpc.request(shard, FETCH, fetch, CALL_S + attempt.extra_s)
         except RaftKVError as error:
-            raise _RetryError(f"{error.message}; nothing was done") if error.code in _TRANSIENT else error from None
+            raise RetryError(f"{error.message}; nothing was done") if error.code in _TRANSIENT else error from None
 
-    async def _refuse(self, attempt: _Attempt, refusal: RaftKVError) -> bytes:
+    async def _refuse(self, attempt: Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
         transaction = attempt.transaction
         attempt.decider, attempt.allowance = self._decider(transaction, attempt.hints) or 0, 0
@@ -534,7 +427,7 @@ class TransactionCoordinator:
 
     # ------------------------------------------------------------ phase one
     async def _prepare_all(
-        self, attempt: _Attempt, plan: TransactionPlan, parts: dict[int, Part], *, is_open: bool = False
+        self, attempt: Attempt, plan: TransactionPlan, parts: dict[int, Part], *, is_open: bool = False
     ) -> dict[int, Answer]:
         """Send a later round, whose shards are asked at once."""
         steps = (self._prepare(attempt, plan, shard, part, is_open=is_open) for shard, part in parts.items())
@@ -546,12 +439,12 @@ class TransactionCoordinator:
         return answers
 
     async def _prepare(
-        self, attempt: _Attempt, plan: TransactionPlan, shard: int, part: Part, *, is_open: bool
+        self, attempt: Attempt, plan: TransactionPlan, shard: int, part: Part, *, is_open: bool
     ) -> Answer:
         transaction = attempt.transaction
         if is_open and not self._view.cluster_version(shard):
             self._gossip.refresh(shard)
-            raise _RetryError(f"this node has not heard from shard {shard}; nothing was done")
+            raise RetryError(f"this node has not heard from shard {shard}; nothing was done")
         held_s = self._replica.clock.monotonic() - attempt.began if plan.at_ms else 0
         order = orders.Prepare(
             attempt.id,
@@ -567,21 +460,21 @@ class TransactionCoordinator:
         submission = Submission(order, plan.queries.get(shard, b""), transaction.caller, attempt.read is not None)
         return await self._submit_undecided(attempt, shard, submission)
 
-    async def _submit_undecided(self, attempt: _Attempt, shard: int, submission: Submission) -> Answer:
+    async def _submit_undecided(self, attempt: Attempt, shard: int, submission: Submission) -> Answer:
         """Send an order before the decision, and raise an error unless the shard is prepared afterwards."""
         if is_first := shard not in attempt.locked:
             attempt.locked.append(shard)
         try:
             answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
-            raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
+            raise error if error.definite else RetryError(f"{error.message}; nothing was done") from None
         if answer.outcome.state in {"locked", "full"} and is_first and shard in attempt.locked:
             attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
             raise self._setback(attempt, shard, answer)
         return answer
 
-    async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
+    async def _submit(self, attempt: Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
         waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - attempt.timeouts.began)))
         left = attempt.allowance and max(attempt.allowance - sum(attempt.used.values()) + attempt.used.get(shard, 0), 1)
@@ -603,7 +496,7 @@ class TransactionCoordinator:
                 raise
             self._abort(attempt, locked)
             await self._await_leader(shard, attempt.deadline if attempt.transaction.members == 1 else 0)
-            raise _RetryError(f"{error.message}; nothing was done") from None
+            raise RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
         attempt.used[shard] = answer.reply_bytes + len(answer.values) + sum(map(len, answer.replies or ()))
         if attempt.read is not None:
@@ -621,22 +514,22 @@ class TransactionCoordinator:
             else:
                 return
 
-    def _setback(self, attempt: _Attempt, shard: int, answer: Answer) -> RaftKVError:
+    def _setback(self, attempt: Attempt, shard: int, answer: Answer) -> RaftKVError:
         outcome = answer.outcome
         if outcome.state in {"large", "unread"}:
-            return _LargeError("") if outcome.state == "large" else _UnreadError("")
+            return LargeError("") if outcome.state == "large" else UnreadError("")
         if outcome.state == "changed":
-            return _ChangedError("")
+            return ChangedError("")
         if outcome.state == "moved":
             self._redirect(shard, outcome, attempt.hints)
             slot_of = self._replica.machine.keyspace.placement[attempt.transaction.database]
             if any(
                 item.shard == shard and slot_of(item.key.key) == outcome.slot for item in attempt.transaction.watches
             ):
-                return _ChangedError("")
+                return ChangedError("")
         if outcome.state in {"locked", "moved"} and not answer.is_stuck:
-            return _QueuedError(BUSY)
-        return _RetryError(_RESERVED.format(shard) if outcome.state == "full" else BUSY)
+            return QueuedError(BUSY)
+        return RetryError(_RESERVED.format(shard) if outcome.state == "full" else BUSY)
 
     def _redirect(self, shard: int, outcome: Outcome, hints: dict[int, int]) -> None:
         if len(hints) >= HINTS_MAX:
@@ -646,7 +539,7 @@ class TransactionCoordinator:
         self._gossip.refresh(outcome.shard)
 
     # ------------------------------------------------------------ the decision, and phase two
-    async def _decide(self, attempt: _Attempt, part: Part, others: tuple[int, ...], layout: bytes, at_ms: int) -> bytes:
+    async def _decide(self, attempt: Attempt, part: Part, others: tuple[int, ...], layout: bytes, at_ms: int) -> bytes:
         transaction, decider = attempt.transaction, attempt.decider
         session, once = transaction.session, transaction.once
         order = orders.Decide(
@@ -677,7 +570,7 @@ class TransactionCoordinator:
         if (outcome := answer.outcome).state == "committed":
             if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
                 attempt.keeps_outcomes = False
-                raise _RetryError(BUSY)
+                raise RetryError(BUSY)
             decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
         attempt.locked, attempt.keeps_outcomes = locked, False
@@ -690,7 +583,7 @@ class TransactionCoordinator:
             return assemble(layout, {})  # the idempotency key is unknown, and an error is not cached
         raise self._setback(attempt, decider, answer)
 
-    async def _decide_in_pop(self, attempt: _Attempt, order: orders.Decide, pop: Pop, reply: bytes) -> bytes:
+    async def _decide_in_pop(self, attempt: Attempt, order: orders.Decide, pop: Pop, reply: bytes) -> bytes:
         """Let the pop's own entry apply the decision, so that its shard answers for the element from then on."""
         if ReplyParser().feed(reply)[0][0] == pop.keys[-1]:
             locked, attempt.locked = attempt.locked, []
@@ -704,7 +597,7 @@ class TransactionCoordinator:
                     attempt.locked = locked
         return b""
 
-    async def _resolve(self, attempt: _Attempt) -> Outcome:
+    async def _resolve(self, attempt: Attempt) -> Outcome:
         """Find the outcome of a ``Decide`` that was not answered."""
         call_s = CALL_S + attempt.extra_s
         try:
@@ -717,7 +610,7 @@ class TransactionCoordinator:
             raise UnknownOutcomeError(f"shard {attempt.decider} no longer knows whether the transaction has committed")
         return outcome
 
-    async def _finish(self, attempt: _Attempt, decision: Decision) -> bytes:
+    async def _finish(self, attempt: Attempt, decision: Decision) -> bytes:
         self.counters.add(attempt.transaction.members, has_several_shards=bool(decision.others))
         reply = await self._completion.commit(
             attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
@@ -730,13 +623,13 @@ class TransactionCoordinator:
             self._completion.confirm(attempt.decider, decision, reply, done)
         return reply
 
-    async def _repeat(self, attempt: _Attempt, outcome: Outcome) -> bytes:
+    async def _repeat(self, attempt: Attempt, outcome: Outcome) -> bytes:
         """Return the reply of an earlier attempt, whose coordinator may not have finished it."""
         if (decision := outcome.decision) is None:
             return b"".join(outcome.replies or ())
         reply = await self._completion.commit(attempt.decider, decision, attempt.deadline, CALL_S + attempt.extra_s)
         if reply is LOST:  # it has been confirmed meanwhile, so its reply is stored
-            raise _RetryError(BUSY)
+            raise RetryError(BUSY)
         self._completion.confirm(attempt.decider, decision, reply, ignore)
         return reply
 
@@ -803,20 +696,16 @@ def _may_run_here(transaction: Transaction, refusal: RaftKVError, findings: Find
         return True
     commands = transaction.commands
     only_hooks_add = findings.has_left_slots and not any_takes_space(commands)
-    may_go_on = not transaction.is_multi and (only_hooks_add or any(map(_is_script, commands)))
+    may_go_on = not transaction.is_multi and (only_hooks_add or any(map(is_script, commands)))
     if may_go_on and refusal.message.startswith(f"{DISCARDED}{OutOfMemoryError.code} ") and not findings.is_full:
         findings.has_left_slots = findings.is_full = findings.may_guess = True
         return True
     return False
 
 
-def _is_script(argv: list[bytes]) -> bool:
-    return unwrap_script(argv)[0].upper() in SCRIPTS
-
-
 def _reply_for(transaction: Transaction, refusal: RaftKVError) -> bytes:
     """Return the reply to a transaction that did not run."""
-    if isinstance(refusal, _ChangedError):
+    if isinstance(refusal, ChangedError):
         return encode(NIL_ARRAY, transaction.proto)
     if refusal.code == "EXECABORT" and not transaction.is_multi:
         return b"-%b\r\n" % encode(refusal, 2)[:-2].partition(DISCARDED.encode())[2]
