@@ -46,7 +46,10 @@ def publish_all(connection: Connection, first: ResolvedCommand, commands: list[A
         try:
             receivers = command.function(connection.context, argv)
         except Exception as error:  # noqa: BLE001 -- ends this connection only
-            connection.abandon("command", error)
+            if replies or counts:  # an error reply would overtake those
+                connection.abandon("command", error)
+            else:
+                connection.dispatcher.finish(ResolvedCommand(command, argv), started, connection.command_failed(error))
             break
         if not account.record_unseen(names, 0, started):
             account.record_command(ResolvedCommand(command, argv), started, receivers, client)

@@ -191,7 +191,11 @@ class BatchWithGroups(SharedBatch):
         results = [*results]
         for at, (state, result) in enumerate(zip(self.socket_states, results, strict=False)):
             if state.owner.client.nested is not None and type(result) is not DeferredResult:
-                results[at] = _for_client(state.owner, self.database, result)
+                try:
+                    results[at] = _for_client(state.owner, self.database, result)
+                except Exception as error:  # noqa: BLE001 -- the other clients get their replies
+                    results[at] = b""
+                    state.owner.abandon("reply", error)
         super().complete(results)
 
 

@@ -20,6 +20,7 @@ INJECTABLE = Patch.of(on_demand.install)
 VALUE = ("bulk", b"v")
 GENERAL = "GetSet"
 """Only the general path knows this spelling."""
+ONLY_IN_C = pytest.mark.skipif(fast.FORM == "python", reason="only the C path scans transactions")
 
 
 class Node:
@@ -272,12 +273,18 @@ def test_a_failed_read_leaves_blocked_clients_served(leader):
         ("server.connections.connection:encode", transaction((GENERAL, "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
         pytest.param(
             "server.connections.pipelined_groups:encode_short",
+            transaction(("GETSET", "k", "applied")) * 2,  # one alone would join a shared batch
+            b"",
+            marks=ONLY_IN_C,
+        ),
+        pytest.param(
+            "server.connections.transaction_rows:_for_client",
             transaction(("GETSET", "k", "applied")),
             b"",
-            marks=pytest.mark.skipif(fast.FORM == "python", reason="only the C path scans transactions"),
+            marks=ONLY_IN_C,
         ),
     ],
-    ids=["pipeline", "transaction", "scanned transaction"],
+    ids=["pipeline", "transaction", "scanned transaction", "transaction in a shared batch"],
 )
 def test_the_reply_to_an_applied_write_is_never_a_definite_error(node, target, request_bytes, answered):
     first, bad, last = (node.connect() for _ in range(3))
