@@ -23,7 +23,7 @@ from chaos.fuzz.spilling import EagerTier
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, Position
 from raftkv.fast import MemoryAccounting, split_replies
-from raftkv.machine.batch import PLAIN, TXN, WATCH, Group, commands_in
+from raftkv.machine.batch import ORDER, PLAIN, TXN, WATCH, Group, commands_in
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
@@ -210,7 +210,10 @@ class Replicas:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
 
     def _may_nest(self, step: Step) -> bool:
-        return step.version == LATEST and not self._has_aborted and step.position % 3 > 0
+        """A nested WATCH leaves a locked slot to the general path."""
+        may_lock = self.follower.keyspace.locked_slots or any(group.kind == ORDER for group in step.groups)
+        may_differ = may_lock and any(group.kind == WATCH for group in step.groups)
+        return step.version == LATEST and not (self._has_aborted or may_differ) and step.position % 3 > 0
 
     def _build_indexes(self, index: int) -> None:
         advance_builds(self.observed, 1 << 30)

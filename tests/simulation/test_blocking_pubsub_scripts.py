@@ -26,6 +26,7 @@ from raftkv.scripting import SEED
 from raftkv.server.blocking import BlockedClients as Waiters
 from raftkv.server.client_state import LOCAL
 from raftkv.server.pubsub import PeerSubscriptions, PubSub
+from raftkv.server.pubsub.acks import Acks
 from tests.repetition import scaled
 from tests.simulation.engines import Simulator
 
@@ -164,7 +165,7 @@ BUGS = (
     ("channels", PeerSubscriptions, "on_link", nothing, "message lost"),
     ("channels", PubSub, "subscribe", at_once, "message lost"),
     ("channels", PubSub, "publish_from_entry", nothing, "message lost"),
-    ("channels", PeerSubscriptions, "_acknowledge", nothing, "no answer"),
+    ("channels", Acks, "acknowledge", nothing, "no answer"),
     ("channels", PeerSubscriptions, "announce", omits_unsubscribes, "subscribers"),
     ("bank", ScriptRuntime, "_call", no_debit, "half a script"),
 )

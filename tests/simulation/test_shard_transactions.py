@@ -101,7 +101,10 @@ def _cases():
 @pytest.mark.parametrize(("kind", "interruption", "nodes"), [*_cases()])
 def test_a_transaction_survives_an_interruption_at_every_step(kind, interruption, nodes):
     result = passing(plan_of(kind, interruption, nodes))
-    if kind in {"reads without locks", "reads at an expiry"}:  # it logs nothing, and only a message that is sent can be delayed
+    if kind in {
+        "reads without locks",
+        "reads at an expiry",
+    }:  # it logs nothing, and only a message that is sent can be delayed
         assert len(result.done) >= len(KINDS[kind].shards)
         return
     assert len(result.done) >= 3 * len(KINDS[kind].shards)
