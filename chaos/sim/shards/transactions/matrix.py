@@ -313,7 +313,11 @@ class CrashMatrix(ShardedSimulation):
 
         def read(_reply: object) -> None:
             client.first, self._steps_left = self._coordinator, steps
-            client.transact(single(b"MGET", first, second), "never", lambda reply: done(replies.append(reply)))
+            client.transact(single(b"MGET", first, second), "never", on_reply)
+
+        def on_reply(reply: Any) -> None:
+            replies.append(reply)
+            done()
 
         def check() -> None:
             if replies == [[b"1", None]]:
