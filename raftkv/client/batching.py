@@ -27,7 +27,10 @@ BATCH_BYTES_MAX: Final = 64 * 1024
 """A node reads this much at once, and starts it without parsing if it ends with a whole command."""
 BATCH_CALLS_MAX: Final = 128
 LATE_S: Final = 0.2
-"""The time after which the callers of a batch stop waiting for each other, if they may."""
+LATE_FACTOR: Final = 4
+"""The callers of a batch stop waiting for each other, if they may, after that time and this multiple of a recent batch's.
+Sending the calls of a node that is merely slow alone would multiply its work.
+"""
 PAUSE_S: Final = 2.0
 """For how long calls are sent alone after a batch has failed, so that few are sent twice to a slow node."""
 _COMMANDS: Final = ((DATA_READS | DATA_WRITES) & ORDINARY.keys() & FIRST_KEY_AT.keys()) | SCRIPTS
@@ -56,18 +59,18 @@ class Batch:
         self.exchange = replace(first, on_connected=self._seal)
         self.calls: list[tuple[Exchange, Caller]] = []
         self.size = 0
-        self.is_sealed = False
+        self.is_sealed, self._sealed_at = False, 0.0
         self._batcher = batcher
 
     def _seal(self) -> None:
         """Complete the exchange with the calls that have not been cancelled."""
         self._batcher.close(self)
-        exchange, self.is_sealed = self.exchange, True
+        exchange, self.is_sealed, self._sealed_at = self.exchange, True, self._batcher.monotonic()
         self.calls = [call for call in self.calls if not call[1].cancelled()]
         exchange.payload = b"".join([own.payload for own, _ in self.calls])
         exchange.replies = sum([own.replies for own, _ in self.calls])
         if len(self.calls) > 1 and all(own.may_abandon for own, _ in self.calls):
-            exchange.timeout_s = min(exchange.timeout_s, LATE_S)
+            exchange.timeout_s = min(exchange.timeout_s, self._batcher.late_s(exchange))
 
     def finish(self, outcome: Outcome | None) -> Iterator[tuple[Caller, Outcome]]:
         """Yield each caller with its part of ``outcome``, which is None if the exchange was interrupted."""
@@ -76,6 +79,8 @@ class Batch:
         self._batcher.close(self)
         self.exchange.on_connected = None  # a cycle would keep the payloads until the next collection
         replies, error, end = outcome.replies, outcome.error, 0
+        if self.is_sealed and (error is None or isinstance(error, NoAnswerError)):
+            self._batcher.note_duration(self.exchange, self._batcher.monotonic() - self._sealed_at)
         if error is not None and outcome.sent and len(self.calls) > 1:
             self._batcher.pause(self.exchange)
             if isinstance(error, NoAnswerError) and self.exchange.timeout_s < self.calls[0][0].timeout_s:
@@ -92,7 +97,8 @@ class Batcher:
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
-        self._monotonic = monotonic
+        self.monotonic = monotonic
+        self._slowest_s: dict[object, float] = {}
         self._open: dict[object, Batch] = {}
         self._paused_until: dict[object, float] = {}
         self._lock = threading.Lock()
@@ -103,7 +109,7 @@ class Batcher:
         The caller that gets a new batch must have its exchange performed, and deliver what :meth:`Batch.finish` yields.
         """
         key, size = exchange.batch_key, len(exchange.payload)
-        if size > CALL_BYTES_MAX or (key in self._paused_until and self._monotonic() < self._paused_until[key]):
+        if size > CALL_BYTES_MAX or (key in self._paused_until and self.monotonic() < self._paused_until[key]):
             return None, False
         with self._lock:
             batch = self._open.get(key)
@@ -119,6 +125,14 @@ class Batcher:
             if self._open.get(batch.exchange.batch_key) is batch:
                 del self._open[batch.exchange.batch_key]
 
+    def note_duration(self, exchange: Exchange, took_s: float) -> None:
+        """Record how long a batch has taken. A slow one is forgotten over a few dozen others."""
+        self._slowest_s[exchange.batch_key] = max(took_s, 0.9 * self._slowest_s.get(exchange.batch_key, 0.0))
+
+    def late_s(self, exchange: Exchange) -> float:
+        """Return after how long a batch like ``exchange`` is late."""
+        return max(LATE_S, LATE_FACTOR * self._slowest_s.get(exchange.batch_key, 0.0))
+
     def pause(self, exchange: Exchange) -> None:
         """Send calls like ``exchange`` alone for a while."""
-        self._paused_until[exchange.batch_key] = self._monotonic() + PAUSE_S
+        self._paused_until[exchange.batch_key] = self.monotonic() + PAUSE_S

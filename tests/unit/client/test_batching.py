@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
 from raftkv.client import AsyncRaftKV, ClosedError, ConnectionLostError, RaftKV, ResponseError, batching, sockets
 from raftkv.client.base import single_request
-from raftkv.client.effects import Outcome
+from raftkv.client.effects import Exchange, Outcome
+from raftkv.client.errors import NoAnswerError
 from raftkv.client.requests import Session
 from raftkv.errors import NoLeaderError, UnknownOutcomeError
 from tests.unit.client.policy_driver import SESSION, PolicyDriver, commands_of
@@ -143,6 +144,22 @@ def test_a_slow_read_does_not_hold_up_its_batch_or_the_next_calls(cluster, monke
         slow.cancel()
 
     run(cluster, scenario, attempt_timeout_s=600, deadline_s=600)
+
+
+def test_the_batches_of_a_slow_node_get_more_time():
+    now, timeouts = [0.0], []
+    batcher = batching.Batcher(lambda: now[0])
+    for took_s, error in ((100, None), (200, None), (1, None), (720, NoAnswerError("late")), (1, None)):
+        call = Exchange("a:1", b"x", 1, 10_000, 10_000)
+        call.batch_key, call.may_abandon = ("a:1", False), True
+        for _ in range(2):
+            batch, _ = batcher.join(call, Future())
+        batch.exchange.on_connected()
+        timeouts.append(batch.exchange.timeout_s)
+        now[0] += took_s
+        assert len([*batch.finish(Outcome([] if error else [1, 1], error))]) == 2
+        now[0] += batching.PAUSE_S
+    assert timeouts == [600, 600, 800, 720, 2880]
 
 
 def test_each_call_of_an_unanswered_batch_gets_its_own_error_at_the_deadline(cluster):
