@@ -12,8 +12,9 @@ from pathlib import Path
 
 from chaos.patches import inject
 from raftkv.commands import blocking
+from raftkv.server.client_state import SharedBatch
 from raftkv.server.connections.reply_writer import ReplyWriter
-from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand, sessions
+from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand, congestion, sessions
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.server.shards.transactions import turns
@@ -21,6 +22,7 @@ from raftkv.server.shards.transactions.probes import Prober
 
 LOST_REPLY = "injected: a reply to a proxy was lost"
 """The line that :func:`lose_replies_to_proxies` adds to the node's log for each reply."""
+JOINED = "injected: batches were joined"
 
 
 def lose_replies_to_proxies():
@@ -51,6 +53,19 @@ def delay_requests_of_proxies(seconds):
         asyncio.get_running_loop().call_later(seconds, write, self, context, data)
 
     inject(Upstream, "write", delay)
+
+
+def join_batches():
+    """Treat the shards as congested, and log whenever batches are joined."""
+    join = SharedBatch.joined
+
+    def joined(batches):
+        print(JOINED, file=sys.stderr, flush=True)
+        return join(batches)
+
+    inject(congestion, "IN_A_ROW", 0)
+    inject(SharedBatch, "joined", staticmethod(joined))
+    delay_requests_of_proxies(0.005)
 
 
 def hold_replies_with(word, path):

@@ -69,7 +69,7 @@ class Clients:
 
     def __init__(self, router: Router) -> None:
         self.router = router
-        self.lanes = Lanes()
+        self.lanes = Lanes(router.node)
         self.writes = WritesInFlight(router.node)
         self.by_id: dict[int, ProxyDispatcher] = {}
 

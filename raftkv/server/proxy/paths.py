@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.commands.registry import TABLE
-from raftkv.fast.plain import Lane
+from raftkv.fast.plain import BATCH_BYTES, BATCH_COMMANDS, Lane
 from raftkv.machine.batch import RUN
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.client_state import SMALL_BYTES, Consistency, PendingRequest
+from raftkv.server.client_state import SMALL_BYTES, Consistency, PendingRequest, SharedBatch
 from raftkv.server.connections import ConnectionHost, ReadPath, WritePath
+from raftkv.server.proxy.congestion import CongestionWindow
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.pipelines import Scatter
 from raftkv.server.proxy.refusals import refusal_of
 from raftkv.server.proxy.router import Router
+from raftkv.server.telemetry import contain
 
 LANES_MAX: Final = 1024
 SHARED_NAME: Final = "proxy"
@@ -66,17 +69,57 @@ class WritesInFlight:
             scatter.start()
 
 
+class _BatchQueue:
+    """The shared reads or writes of one lane. Those that wait for congested shards are joined."""
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self._window = CongestionWindow(node.clock.monotonic, asyncio.get_running_loop().call_later)
+        self._open: list[SharedBatch] = []
+        self._bytes = self._commands = 0
+
+    def add(self, batch: SharedBatch, send: Callable[[SharedBatch, Callable[[], None]], None]) -> None:
+        size = len(batch.raw or b"")
+        self._bytes, self._commands = self._bytes + size, self._commands + batch.count
+        if self._open and self._bytes <= BATCH_BYTES and self._commands <= BATCH_COMMANDS:
+            self._open.append(batch)
+            return
+        self._open = parts = [batch]
+        self._bytes, self._commands = size, batch.count
+
+        def start(ended: Callable[[], None]) -> None:
+            whole = SharedBatch.joined(parts) if len(parts) > 1 else batch
+            parts.clear()
+            with contain("reply", partial(_close_clients, whole)):
+                send(whole, ended)
+
+        self._window.submit(start)
+
+
+def _close_clients(batch: SharedBatch) -> None:
+    for client in batch.clients:
+        client.close()
+
+
+class _Lane(NamedTuple):
+    key: Lane
+    """It is compared by identity."""
+    reads: _BatchQueue
+    writes: _BatchQueue
+
+
 class Lanes:
-    """The batching keys of the proxy's clients. Only clients of the same user share a batch."""
+    """The lanes of the proxy's clients. Only clients of the same user share a batch."""
 
-    def __init__(self) -> None:
-        self._lanes: dict[tuple[str, Consistency, int, int], Lane] = {}
+    def __init__(self, node: ConnectionHost) -> None:
+        self._node = node
+        self._lanes: dict[tuple[str, Consistency, int, int], _Lane] = {}
 
-    def get(self, user: str, consistency: Consistency, database: int, proto: int) -> Lane:
-        """Return the key, which is compared by identity."""
-        if len(self._lanes) >= LANES_MAX:
-            self._lanes.clear()
-        return self._lanes.setdefault((user, consistency, database, proto), (database, proto))
+    def get(self, user: str, consistency: Consistency, database: int, proto: int) -> _Lane:
+        if (lane := self._lanes.get(name := (user, consistency, database, proto))) is None:
+            if len(self._lanes) >= LANES_MAX:
+                self._lanes.clear()
+            lane = self._lanes[name] = _Lane((database, proto), _BatchQueue(self._node), _BatchQueue(self._node))
+        return lane
 
 
 class ShardPaths:
@@ -108,7 +151,7 @@ class ShardPaths:
 
     def lane(self, database: int, proto: int) -> Lane:
         self.is_used = True
-        return self._lanes.get(self.sender.user, self.consistency, database, proto)
+        return self._lanes.get(self.sender.user, self.consistency, database, proto).key
 
     def add(self, request: PendingRequest) -> None:
         if request.group is None:
@@ -126,13 +169,30 @@ class ShardPaths:
 
     def _start(self, request: PendingRequest, *, writes: bool) -> None:
         self.is_used = True
-        sender = self._shared_sender() if request.is_shared and len(request.rows) > 1 else self.sender
-        scatter = Scatter(self._router, sender, request, partial(self._finished, request), writes=writes)
-        start = partial(self._writes.start, request, scatter) if writes else scatter.start
-        if not request.is_shared:  # otherwise none of its clients has anything else in flight
-            self._queue.append(start)
-        if request.is_shared or len(self._queue) == 1:
-            start()
+        if isinstance(request, SharedBatch) and request.is_shared:  # none of its clients has anything else in flight
+            lane = self._lanes.get(self.sender.user, self.consistency, request.database, request.proto)
+            (lane.writes if writes else lane.reads).add(request, self._send_shared)
+            return
+        self._queue.append(self._prepare(request, self.sender, self._start_next, writes=writes))
+        if len(self._queue) == 1:
+            self._queue[0]()
+
+    def _send_shared(self, batch: SharedBatch, ended: Callable[[], None]) -> None:
+        self._prepare(
+            batch, self._shared_sender() if len(batch.rows) > 1 else self.sender, ended, writes=batch.writes
+        )()
+
+    def _prepare(
+        self, request: PendingRequest, sender: Sender, ended: Callable[[], None], *, writes: bool
+    ) -> Callable[[], None]:
+        """Return what starts a request."""
+
+        def finished() -> None:
+            self._writes.finish(request)
+            ended()
+
+        scatter = Scatter(self._router, sender, request, finished, writes=writes)
+        return partial(self._writes.start, request, scatter) if writes else scatter.start
 
     def _shared_sender(self) -> Sender:
         if self._shared is None:
@@ -141,9 +201,7 @@ class ShardPaths:
             )
         return self._shared
 
-    def _finished(self, request: PendingRequest) -> None:
-        self._writes.finish(request)
-        if not request.is_shared:
-            self._queue.popleft()
-            if self._queue:
-                self._queue[0]()
+    def _start_next(self) -> None:
+        self._queue.popleft()
+        if self._queue:
+            self._queue[0]()
