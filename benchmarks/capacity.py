@@ -26,8 +26,10 @@ from benchmarks.turns import alternate
 from benchmarks.workloads import CLIENTS
 from raftkv.client import AsyncRaftKV
 
-CORE_SHARE: Final = 0.08 * min(2, len(os.sched_getaffinity(0)))
-"""The quota of each node. It should be well above what heartbeats and housekeeping take."""
+CORE_SHARE: Final = min(0.1, 0.08 * len(os.sched_getaffinity(0)))
+"""The quota of each node. It must be well above what heartbeats and housekeeping take. With more, the one process of the
+Python client would limit three shards.
+"""
 SATURATING: Final = 4 * CLIENTS
 """The clients per shard. Fewer would also use up the quota, but in smaller batches, and so get less done."""
 WARM_UP_S: Final = 1.5
