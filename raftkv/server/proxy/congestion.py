@@ -14,8 +14,11 @@ from typing import Final, TypeAlias
 
 SLOW_FACTOR: Final = 2
 SLOW_MARGIN_S: Final = 0.001
+ROUND_TRIPS: Final = 8
 IN_A_ROW: Final = 4
-"""This many batches must exceed that multiple of the shortest duration by that margin."""
+"""This many batches must exceed that multiple of the shortest duration by that margin, and by as many round trips as a
+transaction across shards may take.
+"""
 WAIT_S_MAX: Final = 0.05
 """The batch in flight may be slow for a reason of its own, such as a locked key."""
 
@@ -27,9 +30,12 @@ class CongestionWindow:
     """The batches of one kind."""
 
     def __init__(
-        self, monotonic: Callable[[], float], call_later: Callable[[float, Callable[[], None]], TimerHandle]
+        self,
+        monotonic: Callable[[], float],
+        call_later: Callable[[float, Callable[[], None]], TimerHandle],
+        round_trip_s: Callable[[], float],
     ) -> None:
-        self._monotonic, self._call_later = monotonic, call_later
+        self._monotonic, self._call_later, self._round_trip_s = monotonic, call_later, round_trip_s
         self._waiting: list[Start] = []
         self._awaited: set[int] = set()
         """The batches in flight, unless others have waited too long for them."""
@@ -66,7 +72,7 @@ class CongestionWindow:
         self._alone = self._alone + 1 if was_alone and number == self._number and not self._waiting else 0
         may_have_moved = self._alone >= IN_A_ROW  # nothing of ours has slowed these down
         self._shortest_s = min(took_s, slow_s if may_have_moved else self._shortest_s)
-        self._slow = self._slow + 1 if took_s > slow_s else 0
+        self._slow = self._slow + 1 if took_s > slow_s + ROUND_TRIPS * self._round_trip_s() else 0
         self._awaited.discard(number)
         if self._waiting and not (self._awaited and self._slow):
             self._start_waiting()

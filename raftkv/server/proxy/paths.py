@@ -73,7 +73,8 @@ class _BatchQueue:
     """The shared reads or writes of one lane. Those that wait for congested shards are joined."""
 
     def __init__(self, node: ConnectionHost) -> None:
-        self._window = CongestionWindow(node.clock.monotonic, asyncio.get_running_loop().call_later)
+        call_later, round_trip_s = asyncio.get_running_loop().call_later, node.shards.control.replica.round_trip_s
+        self._window = CongestionWindow(node.clock.monotonic, call_later, round_trip_s)
         self._open: list[SharedBatch] = []
         self._bytes = self._commands = 0
 

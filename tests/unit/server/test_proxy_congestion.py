@@ -8,9 +8,9 @@ from raftkv.server.proxy.congestion import IN_A_ROW, WAIT_S_MAX, CongestionWindo
 
 
 class Shard:
-    def __init__(self):
+    def __init__(self, round_trip_s=0.0002):
         self.now, self.in_flight, self.timers = 0.0, [], []
-        self.window = CongestionWindow(lambda: self.now, self.call_later)
+        self.window = CongestionWindow(lambda: self.now, self.call_later, lambda: round_trip_s)
 
     def call_later(self, delay_s, work):
         assert delay_s == WAIT_S_MAX
@@ -39,8 +39,8 @@ class Shard:
 
 @pytest.mark.parametrize("round_trip_s", [0.0002, 0.04])
 def test_nothing_waits_for_an_idle_or_a_distant_shard(round_trip_s):
-    shard = Shard()
-    for factor in (1, 1.9, 1.5):
+    shard = Shard(round_trip_s)
+    for factor in (1, 2, 6, 1):
         assert shard.submit(10) == 10
         shard.answer(factor * round_trip_s)
 
