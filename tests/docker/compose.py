@@ -100,7 +100,20 @@ class Compose:
 
     def leader(self) -> str:
         addresses = [("127.0.0.1", port) for port in self.ports.values()]
-        return NODES[probe.wait_leader(addresses, password=self.password)]
+        try:
+            return NODES[probe.wait_leader(addresses, password=self.password)]
+        except TimeoutError as error:
+            reason = str(error)
+        # Without a traceback, which each test of the module would repeat after the logs.
+        pytest.fail(f"{reason}\n{self.describe()}", pytrace=False)
+
+    def describe(self) -> str:
+        """Return what tells a node that failed from a network that Docker did not set up."""
+        answers = {
+            node: probe.status(("127.0.0.1", port), "role", "term", password=self.password)
+            for node, port in self.ports.items()
+        }
+        return f"{self('ps')}{self('logs', '--no-color', '--tail', '12', *NODES)}through the host ports: {answers}"
 
     def wait_healthy(self) -> None:
         for node in NODES:
