@@ -37,6 +37,8 @@ WARM_UP_S: Final = 1.5
 FILLING_S: Final = 1.0
 """How long all clients then run before their operations count, so that the queues have filled."""
 OVERLOAD: Final = 10
+OVERLOAD_TURNS: Final = 12
+"""Under overload, replies take several seconds and come in bursts, which a shorter measurement could miss."""
 COUNT: Final = "local n = redis.call('INCR', KEYS[1]) redis.call('HSET', KEYS[2], n % 100, ARGV[1]) return n"
 OVERLOADS: Final[dict[str, Workload]] = {
     CACHE: WORKLOADS[CACHE],
@@ -95,7 +97,7 @@ def _overload(run: Run, systems: Sequence[Shards]) -> None:
     terms, kept = _terms(systems), []
     for name in filter(run.extent.includes, OVERLOADS):
         for size, system in zip(("one shard", "three shards"), systems, strict=True):
-            load = partial(_through_proxy, system, 4 * run.extent.turn_s, OVERLOADS[name])
+            load = partial(_through_proxy, system, OVERLOAD_TURNS * run.extent.turn_s, OVERLOADS[name])
             if not (saturated := load(SATURATING)):
                 raise BenchError(f"no operation of {name} succeeded on {size}")
             run.figures(f"overload/{name}, {size}: /s at saturation", [saturated])

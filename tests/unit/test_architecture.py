@@ -102,7 +102,7 @@ SERVER_MAY_IMPORT: Final = {
     "monitoring": "telemetry client_state writes disk context commands shards tier",
     "console": "",
     "offsite": "runtime client_state disk shards connections",
-    "proxy": "runtime telemetry client_state tracking watch blocking shards commands connections",
+    "proxy": "runtime telemetry client_state writes tracking watch blocking shards commands connections",
     "http_api": "proxy telemetry client_state commands connections monitoring console",
     "grpc": "proxy telemetry commands monitoring http_api",
     "process": "runtime telemetry tls analytics client_state access memory",

@@ -13,7 +13,8 @@ A write has no session, and is never sent twice, if it is
 * for a shard below cluster version 10,
 * not a data command, or
 * *declined*: the shard would reject one of the commands before it logs them. Without a session, each gets its own reply.
-  A declined batch is sent again for each client separately, and a declined pipeline in smaller parts.
+  A declined batch is sent again for each client separately, and a declined pipeline in smaller parts, unless the
+  shard is overloaded.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from raftkv.server.proxy.context import FAILED, NILS, Sender, decode_failure, se
 from raftkv.server.proxy.pool import Pool
 from raftkv.server.proxy.sessions import Session, Sessions
 from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.server.writes import OVERLOADED
 
 RETRY_S: Final = 0.05
 READ_ATTEMPTS: Final = 4
@@ -213,6 +215,8 @@ class Exchange(Delivery):
         match self.after(failure):
             case Next.RESEND:
                 self._retry_or_end(error)
+            case Next.START_ANEW if error.message == OVERLOADED:  # its parts would only add to the load
+                self._end(b"", error)
             case Next.START_ANEW if failure is Failure.DECLINED and (context.shared or context.in_order):
                 self._end(NOT_RUN * self._count, None)
             case Next.START_ANEW if failure is Failure.DECLINED:

@@ -9,6 +9,7 @@ from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
 from raftkv.server.writes.proposer import Governor, Preface, Proposer
 from raftkv.server.writes.screening import RETURNING_WRITES
+from raftkv.server.writes.script_window import OVERLOADED
 from raftkv.server.writes.sent_replies import SentReplies
 from raftkv.server.writes.ticking import Ticker
 
@@ -17,6 +18,7 @@ __all__ = [
     "DRAIN_HOLD_S",
     "EVENTUAL_MARK",
     "JUMP_MS",
+    "OVERLOADED",
     "RETURNING_WRITES",
     "SLEW",
     "ClusterVersion",

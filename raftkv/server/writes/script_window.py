@@ -23,7 +23,7 @@ BACKLOG_SHARE: Final = 1 / 4
 """The shares of the timeout that make an entry slow, and that the backlog should take."""
 SIZE_MIN, SIZE_FIRST, SIZE_MAX = 4, 16, 4096
 GROWTH_MAX: Final = 4
-_OVERLOADED: Final = (
+OVERLOADED: Final = (
     "scripts arrive faster than they can run, and request_timeout_ms has passed; nothing was done. Try again later, or make "
     "the scripts faster"
 )
@@ -81,7 +81,7 @@ class ScriptWindow:
         now = self._monotonic()
         for sender in [sender for sender, (deadline, _) in self._held.items() if deadline <= now]:
             for request in self._held.pop(sender)[1]:
-                request.fail(BusyError(_OVERLOADED))
+                request.fail(BusyError(OVERLOADED))
         if self._left > 0 and now > self._began + self._request_s():
             self.size = 0
 
