@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import ANY
 
 import pytest
 
 from chaos.sim.profiles import PROFILES, ScheduledFault
 from chaos.sim.shards.proxy import workloads
+from chaos.sim.shards.proxy.watches import WATCHED_SLOTS, Watcher
 from chaos.sim.shards.simulation import ShardedSimulation, scaled_down
 from chaos.sim.simulation import run_checked
+from raftkv.machine import nested_groups
+from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.runner import Runner
 from raftkv.routing.delivery import Failure
@@ -149,7 +153,12 @@ def an_undelivered_element_is_not_put_back(monkeypatch):
     monkeypatch.setattr(BlockedCommand, "undo", drop)
 
 
+def a_pop_is_forgotten_at_a_lock(monkeypatch):
+    monkeypatch.setattr(BlockedClients, "run_unlocked", lambda *_args: None)
+
+
 BUGS = {
+    a_pop_is_forgotten_at_a_lock: (CALM, 1, "left behind"),
     a_write_is_resent_as_a_new_request: (CALM, 1, "not serializable"),
     a_lost_reply_counts_as_declined: (CALM, 1, "not serializable"),
     a_redirect_repeats_the_whole_pipeline: (CALM, 1, "not serializable"),
@@ -175,3 +184,31 @@ def test_an_abandoned_attempt_loses_no_element_after_its_pop_was_unblocked(finds
     simulator = Simulator(CALM, range(1, 201), 1, simulate)
     simulator.is_cheap = True  # so the input must also pass without the bug
     finds(simulator, "lost element")
+
+
+def simulate_watches(seed, profile, nodes):
+    def make():
+        world = ShardedSimulation(seed, profile, nodes, 2, proxies=True)
+        world.administrator._slots = WATCHED_SLOTS
+        world.clients = [Watcher(world, at, world.proxies.latest) for at in range(3)]
+        return world
+
+    return run_checked(make, 0, scaled_down(seed, profile, nodes))
+
+
+@pytest.mark.parametrize("seed", [1, *map(in_soak, range(2, 7))])
+def test_a_watch_in_a_batch_holds_through_moves_and_failovers(seed):
+    result = simulate_watches(seed, ELECTIONS, 3)
+    assert not result.violation
+    assert result.guards["watched_appends"] > 5
+
+
+def test_a_watch_that_is_compared_with_another_shards_log_is_detected(finds, monkeypatch):
+    decode = nested_groups._decode
+
+    def adopt_the_watch(argv):
+        argv[2] = ANY
+        return decode(argv)
+
+    monkeypatch.setattr(nested_groups, "_decode", adopt_the_watch)
+    finds(Simulator(CALM, range(1, 61), 1, simulate_watches), "not serializable")
