@@ -85,6 +85,8 @@ BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
 _BATCH_AGE_S_MAX: Final = 0.01
 """Only a call that has just begun may join a batch, because the batch has the deadline of its first call."""
+_BLOCKED_S_MIN: Final = 0.25
+"""A blocking command that is redirected after this long had reached the right shard, so the redirect is no failure."""
 _PAUSES_S: Final = (*(BACKOFF_S_MIN * 2**failures for failures in range(6)), BACKOFF_S_MAX)
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
@@ -616,7 +618,8 @@ class Policy:
         self, budget: RetryBudget, outcome: Outcome, address: str, began: float, block_s: float
     ) -> None:
         """Move the deadline past the time for which an attempt was blocked on a working node."""
-        if self.liveness.passed_since(address, began):
+        has_moved = self.monotonic() - began > _BLOCKED_S_MIN and any(map(_is_redirect, outcome.replies))
+        if has_moved or self.liveness.passed_since(address, began):
             budget.deadline = self.monotonic() + self.options.deadline_s
             budget.renew()
         elif not isinstance(outcome.error, NoAnswerError) and not any(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
 
@@ -9,7 +10,7 @@ import pytest
 
 from raftkv.client import BusyError, ConnectionLostError, CrossSlotError, PartialError, ResponseError, TlsError
 from raftkv.client.base import single_request
-from raftkv.client.effects import Exchanges, Outcome
+from raftkv.client.effects import Exchanges, Outcome, Wait
 from raftkv.client.key_slots import keys_of, slots_of
 from raftkv.client.legacy.version9_spanning import Part, merger_of
 from raftkv.client.read_tokens import ReadTokens
@@ -275,3 +276,19 @@ def test_a_bad_certificate_on_one_node_does_not_fail_a_shard_with_others(driver)
     refused = Outcome((), TlsError("b:2: the certificate has expired"), sent=False)
     driver.policy.topology.doubt = lambda *_args, **_options: None
     assert driver.run([read("GET", "a")], refused, [b"1"]) == [b"1"]
+
+
+def test_a_blocked_pop_follows_any_number_of_moves(driver):
+    flow, outcome, attempts = driver.policy.run([request := single_request(["BLPOP", "b", 0])]), None, 0
+    with suppress(StopIteration):
+        while True:
+            effect, outcome = flow.send(outcome), Outcome()
+            if isinstance(effect, Wait):
+                driver.clock.now += effect.seconds
+            elif "BLPOP" in commands_of(effect)[0]:
+                driver.clock.now, attempts = driver.clock.now + 1, attempts + 1
+                reply = MOVED_TO_SELF if attempts < 100 else [b"b", b"job"]
+                outcome = Outcome([reply, *[{}] * (effect.replies - 1)])
+            else:
+                outcome = Outcome([MAP] * effect.replies)
+    assert (request.reply, attempts) == ([b"b", b"job"], 100)
