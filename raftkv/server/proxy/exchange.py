@@ -244,7 +244,8 @@ class Exchange(Delivery):
             patience_s = max(patience_s, self._session.ttl_s)  # giving up could lose an element
         self._failures += 1
         if self._failures > 1 and node.now >= self._began + patience_s:
-            self._end(b"", self._lost(f"its last error was {error.code}") if self.in_doubt else error)
+            hides_doubt = self.in_doubt and error.definite
+            self._end(b"", self._lost(f"its last error was {error.code}") if hides_doubt else error)
 
     def _lost(self, cause: str) -> RaftKVError:
         return lost(self._shard, cause, writes=self._writes)

@@ -89,6 +89,10 @@ class Heartbeats:
                 self._node.shards.call_node(target, HEARTBEAT, self._node.run_id, answered)
         return failed
 
+    def is_silent(self, target: TunnelTarget | None) -> bool:
+        """Return whether a node whose reply has long been awaited does not answer heartbeats either."""
+        return target is not None and self._steps_since_working(target) > FAILED_STEPS + SLOWNESS_STEPS_MAX
+
     def _steps_since_working(self, target: TunnelTarget) -> float:
         return self._steps - self._worked_at.get(target, -math.inf)
 

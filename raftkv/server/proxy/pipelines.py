@@ -42,6 +42,7 @@ from raftkv.server.proxy.in_order import (
     stretches_in,
 )
 from raftkv.server.proxy.joined import Joiner
+from raftkv.server.proxy.pool import SILENT
 from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply
 from raftkv.server.proxy.stretches import Wave, Waves
 from raftkv.server.proxy.upstream import TOO_LARGE
@@ -224,8 +225,8 @@ class Scatter:
         """Return whether a read may have failed only because of the size of the other replies in its batch."""
         if self._writes or not self._sender.context.shared:
             return False
-        replies = row.replies.items
-        return any(isinstance(error, BusyError) and encode(error, 2) in replies for error in self._errors.values())
+        busy = (error for error in self._errors.values() if isinstance(error, BusyError))
+        return any(encode(error, 2) in row.replies.items for error in busy if not error.message.endswith(SILENT))
 
     async def _repeat_alone(self, requests: list[PendingRequest]) -> None:
         loop, sender = asyncio.get_running_loop(), self._sender.but(shared=False)

@@ -43,6 +43,7 @@ SUSPECT_S: Final = 10.0
 RETRY_S: Final = 0.1
 GRACE_S: Final = 1.0
 """What a member may take beyond its own timeouts, after which it counts as frozen or cut off."""
+SILENT: Final = "does not answer"
 
 Serve: TypeAlias = Callable[[dict[str, Any]], asyncio.Protocol]
 """Returns the far end of a connection to this node's own shard."""
@@ -244,8 +245,10 @@ class Pool:
                 continue
             is_waiting = upstream.is_patient or upstream.on_stream is not None
             if upstream.node_id in down if is_waiting else upstream.is_busy:
-                self._suspects.add(upstream.node_id)
-                upstream.abort(f"{upstream.node_id} does not answer")
+                self.avoid(upstream.node_id)
+                if not is_waiting and self.heartbeats.is_silent(upstream.target):
+                    upstream.is_repeatable = False  # it would have gone to another member long ago if one worked
+                upstream.abort(f"{upstream.node_id} {SILENT}")
         for destination, idle in list(self._idle.items()):
             self._expire(destination, idle)
 

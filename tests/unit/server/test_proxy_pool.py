@@ -175,3 +175,18 @@ def test_a_cancelled_lease_passes_on_its_turn():
         assert node.dials == 2
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_an_overdue_exchange_is_resent_only_if_its_member_still_answers_heartbeats(is_frozen):
+    node = Node()
+    node.settings = SimpleNamespace(**vars(Node.settings) | {"request_timeout_ms": 5000})
+    node.shards.targets = lambda _shard: [LEADER]
+    idle, upstream = asyncio.run(node.pool.lease(SHARD)), node.begin_exchange()
+    node.pool.release(idle)
+    while not upstream.transport.closed:
+        node.step()
+        if node.heartbeats and not is_frozen:
+            node.heartbeats.pop()(True, None)
+    assert upstream.is_repeatable != is_frozen
+    assert idle.transport.closed  # or the next attempt would wait just as long
