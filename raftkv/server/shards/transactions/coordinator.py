@@ -171,7 +171,7 @@ class TransactionCoordinator:
                 except LimitError as error:
                     refusal = discarded(error)
                     if transaction.session is None and transaction.once is None:
-                        return _reply_for(transaction, refusal)
+                        return reply_for(transaction, refusal)
             transfer_s = min(allowance.size / BYTES_PER_S, TRANSFER_S_MAX) if allowance.is_large else 0
             slow_s = extra_s + transfer_s + timeouts.script_s(clock.monotonic()) + timeouts.run_s
             attempt = self._begin(transaction, timeouts, slow_s, hints, findings)
@@ -196,7 +196,7 @@ class TransactionCoordinator:
                     continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 if transaction.session is None and transaction.once is None:
-                    return _reply_for(transaction, refusal)
+                    return reply_for(transaction, refusal)
             finally:
                 self._end(attempt)
             self.counters.retries += 1
@@ -423,7 +423,7 @@ class TransactionCoordinator:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
         transaction = attempt.transaction
         attempt.decider, attempt.allowance = self._decider(transaction, attempt.hints) or 0, 0
-        return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0)
+        return await self._decide(attempt, Part(0), (), constant_layout(reply_for(transaction, refusal)), 0)
 
     # ------------------------------------------------------------ phase one
     async def _prepare_all(
@@ -492,7 +492,8 @@ class TransactionCoordinator:
                 raise too_old(shard) from None
             if not error.definite:
                 attempt.timeouts.on_unanswered(attempt.transaction)
-            if not error.definite or error.code != NoLeaderError.code:
+            is_unlogged = attempt.read is not None and attempt.allowance  # so no decision can be in doubt
+            if not (error.code == NoLeaderError.code if error.definite else is_unlogged):
                 raise
             self._abort(attempt, locked)
             await self._await_leader(shard, attempt.deadline if attempt.transaction.members == 1 else 0)
@@ -703,7 +704,7 @@ def _may_run_here(transaction: Transaction, refusal: RaftKVError, findings: Find
     return False
 
 
-def _reply_for(transaction: Transaction, refusal: RaftKVError) -> bytes:
+def reply_for(transaction: Transaction, refusal: RaftKVError) -> bytes:
     """Return the reply to a transaction that did not run."""
     if isinstance(refusal, ChangedError):
         return encode(NIL_ARRAY, transaction.proto)

@@ -26,10 +26,12 @@ from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError, Un
 from raftkv.fast import split_by_shard, split_replies
 from raftkv.hooks.table import HookTable
 from raftkv.machine.packed import count_in, is_packed, key_positions, pack, writes_in
+from raftkv.protocol.encoder import encode
+from raftkv.scripting.engine import STOPPED
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done, Operation, Task
 from raftkv.server.shards.transactions.allowances import Allowance
-from raftkv.server.shards.transactions.coordinator import BUSY, TransactionCoordinator
+from raftkv.server.shards.transactions.coordinator import BUSY, TransactionCoordinator, reply_for
 from raftkv.server.shards.transactions.optimistic_reads import Obstacle, OptimisticReader
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.single_keys import by_key, merge_by_key
@@ -210,9 +212,11 @@ class Groups:
 
     async def _commit(self, members: list[_Member]) -> list[list[_Member]]:
         """Run a group as a transaction. Return the groups that take its place."""
-        is_alone = len(members) == 1
+        is_alone, stopped = len(members) == 1, dict[bytes, tuple[_Member, bytes]]()
         if (group := members[0].alone(self._replica) if is_alone else self._as_transaction(members)) is None:
             return _halves(members)
+        if not (is_alone or members[0].raw):
+            group = group._replace(on_refused=partial(_note_if_stopped, stopped, members))
         started = self._replica.clock.monotonic()
         try:
             reply, failure = await self._coordinator.run(group), None
@@ -230,7 +234,14 @@ class Groups:
         else:
             for member in members:  # a runaway script must not cost the others their time
                 member.deadline += self._last_s
-            return [[member] for member in members]
+            if reply not in stopped:
+                return [[member] for member in members]
+            for queue in {*self._queues.values()}:  # it has run on this node, and held up these too
+                for member in queue.waiting:
+                    member.deadline += self._last_s
+            runaway, own = stopped[reply]
+            runaway.finish(own, None)
+            return [[member for member in members if member is not runaway]]
         return []
 
     def _as_transaction(self, members: list[_Member]) -> Transaction | None:
@@ -278,6 +289,15 @@ class Groups:
         if again:
             self._queue([_Kind(database, proto, "read")]).waiting.extendleft(reversed(again))
         return _halves(large)
+
+
+def _note_if_stopped(
+    stopped: dict[bytes, tuple[_Member, bytes]], members: list[_Member], position: int, refusal: CommandError
+) -> None:
+    """Map a group's reply to the member whose script has met its limit, and to that member's reply."""
+    if STOPPED in refusal.message:
+        member = [member for member in members for _ in range(member.count)][position]
+        stopped[encode(refusal, 2)] = member, reply_for(member.transaction, refusal)
 
 
 def _halves(members: list[_Member]) -> list[list[_Member]]:

@@ -294,7 +294,11 @@ class TransactionPlan:
                 if isinstance(call, Call) and call.command is not None:
                     is_earlier_write = at < last and call.command.write and bool(call.keys)
                     if at in self._computed or (is_earlier_write and not evaluation.leaves_to_shard(call)):
-                        return evaluation.run(call)
+                        try:
+                            return evaluation.run(call)
+                        except CommandError as error:
+                            self._transaction.on_refused(at, error)
+                            raise
                 return _place(builder, call)
 
             self._steps = [*starmap(step, enumerate(self._calls))]

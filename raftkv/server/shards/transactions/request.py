@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from raftkv.commands.registry import Argv
+from raftkv.errors import CommandError
 from raftkv.machine.batch import SessionRequest, WatchedKey
 from raftkv.machine.shards.transaction_orders import Once
 from raftkv.server.shards.tasks import Done
+from raftkv.util.callbacks import ignore
 
 
 class Watch(NamedTuple):
@@ -64,6 +66,8 @@ class Transaction(NamedTuple):
     """There are then no commands, or only the pop, in RESP3. The reply is empty, nil or an error."""
     members: int = 1
     """How many transactions of clients it stands for (:mod:`.groups`)."""
+    on_refused: Callable[[int, CommandError], None] = ignore
+    """Is told the position of a command that the coordinator has run, and the refusal at which that run ended."""
 
     @property
     def is_independent(self) -> bool:

@@ -6,15 +6,17 @@ from random import Random
 
 import pytest
 
-from raftkv.errors import LimitError, RaftKVError
+from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.transaction_orders import Part, Prepare, TransactionId, transaction_group
 from raftkv.machine.transactions import discarded
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.scripting.engine import ScriptStoppedError
 from raftkv.server.shards import MoveSlots, Transaction, optimistic_reads
 from raftkv.server.shards.transactions.evaluation import Evaluation
+from raftkv.server.shards.transactions.groups import UNPACKED_MAX
 from raftkv.server.shards.transactions.reads import PACKED_BYTES_MAX
 from raftkv.store.slots import key_slot
 from raftkv.versions import LATEST
@@ -122,19 +124,21 @@ def test_a_decider_that_fails_leaves_no_key_locked_of_those_that_do_not_need_it(
     assert direct(world, "GET", bystander) == b"1"
 
 
-def test_a_runaway_script_does_not_use_up_the_time_of_the_others(world, keys, monkeypatch):
+def test_a_runaway_script_runs_once_and_does_not_use_up_the_time_of_the_others(world, keys, monkeypatch):
     run_call = Evaluation.run
 
     def slowly(evaluation, call):
         if call.argv[-1] != b"runaway":
             return run_call(evaluation, call)
         world.stall(6)
-        raise discarded(LimitError("it was stopped"))
+        raise discarded(ScriptStoppedError("at the time limit", "0").without_writes(LATEST))
 
     monkeypatch.setattr(Evaluation, "run", slowly)
-    outcomes = [submit(world, ["EVAL", COUNT, 2, *keys[:2], word], script_limit_s=60) for word in ("a", "b", "runaway")]
-    *counts, error = replies(world, outcomes)
-    assert (counts, error.message) == ([1, 2], "it was stopped")
+    began, words = world.now, ("a", "runaway", *["b"] * UNPACKED_MAX)  # the last two wait for the next group
+    found = replies(world, [submit(world, ["EVAL", COUNT, 2, *keys[:2], word], script_limit_s=60) for word in words])
+    assert found.pop(1).message.startswith("the script was stopped at the time limit")
+    assert sorted(found) == [*range(1, UNPACKED_MAX + 2)]
+    assert world.now - began < 12
 
 
 def test_a_key_that_stays_locked_holds_up_only_the_members_that_need_it(world, keys):
@@ -239,3 +243,14 @@ def test_replies_that_are_too_large_together_are_read_in_smaller_groups(world, k
     assert entries(world) == before
     direct(world, "SET", keys[1], value * 4)
     assert run(world, ["MGET", *keys]) == [b"1", value * 4, b"1"]
+
+
+def test_a_read_that_meets_a_silent_shard_keeps_no_lock(world, keys, monkeypatch):
+    world.node(0).control.transactions.allowances.memory.window = 2**24
+    monkeypatch.setattr(world.node(2).control.rpc, "serve", lambda _data, _reply: None)
+    read = submit(world, ["MGET", keys[0], keys[2]])
+    world.until(lambda: world[0].machine.transactions.prepared)
+    assert run(world, ["MSET", keys[0], 1, keys[1], 1], timeout_s=2) == b"OK"
+    (error,) = replies(world, [read])
+    assert (error.code, error.definite) == ("CLUSTERDOWN", True)
+    assert not world[0].machine.transactions.prepared
