@@ -87,6 +87,9 @@ NOW_SHARDED: Final = "the cluster has become sharded, so nothing was done; read 
 """The refusal of every command after RAFT.KEYSPACE UNSHARDED, so that none overtakes one whose slot has moved."""
 
 
+SCRIPT_STOPPED: Final = "the script was stopped"
+
+
 class LimitError(RefusedError):
     """A command has met a limit of raftkv's own, or a key on another shard. A script that catches this is rolled back too."""
 

@@ -24,7 +24,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from lupa.lua51 import LuaRuntime
 
-from raftkv.errors import CommandError, LimitError, RefusedError
+from raftkv.errors import SCRIPT_STOPPED, CommandError, LimitError, RefusedError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -118,21 +118,18 @@ _RESTART: Final = (ENDED, b"restart")
 _OK_VALUE: Final = (b"OK", OK)
 
 
-STOPPED: Final = "the script was stopped"
-
-
 class ScriptStoppedError(LimitError):
     """A script has used up its steps, its memory or, outside the log, its time."""
 
     def __init__(self, limit: str, digest: str) -> None:
-        super().__init__(f"{STOPPED} {limit}; what it wrote before stays script: {digest}")
+        super().__init__(f"{SCRIPT_STOPPED} {limit}; what it wrote before stays script: {digest}")
         self._limit, self._digest = limit, digest
 
     @versioned
     def without_writes(self, _version: int) -> LimitError:
         """Return the error for a script that has been rolled back, or that could only read."""
         return LimitError(
-            f"{STOPPED} {self._limit}, and has written nothing. Do less in one call. script: {self._digest}"
+            f"{SCRIPT_STOPPED} {self._limit}, and has written nothing. Do less in one call. script: {self._digest}"
         )
 
 

@@ -37,7 +37,7 @@ class Watcher(ProxyClient):
         self.request(self._append, 1, lambda _replies: None)
 
     async def _append(self, router: Router) -> bytes:
-        send = partial(self._send, router)
+        send = partial(self._ask, router)
         watch = await send(nest(Group(WATCH, 0, 1, encode([KEY], 2)), KEY, None))
         length = await send(encode([b"LLEN", KEY], 2))
         if isinstance(watch, str | bytes) and watch[:1].isdigit() and isinstance(length, int):
@@ -51,6 +51,6 @@ class Watcher(ProxyClient):
                     raise Violation("not serializable", f"{self.name} saw {length} elements, but RPUSH gave {reply}")
         return encode(None, 2)
 
-    async def _send(self, router: Router, command: bytes) -> Any:
+    async def _ask(self, router: Router, command: bytes) -> Any:
         (reply,) = ReplyParser().feed(await self.pipeline(parse_commands(command), router))
         return self._checked(reply)

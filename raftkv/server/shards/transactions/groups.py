@@ -22,12 +22,11 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import data_command
 from raftkv.consensus.pacing import pause_s
-from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import SCRIPT_STOPPED, BusyError, CommandError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import split_by_shard, split_replies
 from raftkv.hooks.table import HookTable
 from raftkv.machine.packed import count_in, is_packed, key_positions, pack, writes_in
 from raftkv.protocol.encoder import encode
-from raftkv.scripting.engine import STOPPED
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done, Operation, Task
 from raftkv.server.shards.transactions.allowances import Allowance
@@ -295,7 +294,7 @@ def _note_if_stopped(
     stopped: dict[bytes, tuple[_Member, bytes]], members: list[_Member], position: int, refusal: CommandError
 ) -> None:
     """Map a group's reply to the member whose script has met its limit, and to that member's reply."""
-    if STOPPED in refusal.message:
+    if SCRIPT_STOPPED in refusal.message:
         member = [member for member in members for _ in range(member.count)][position]
         stopped[encode(refusal, 2)] = member, reply_for(member.transaction, refusal)
 
