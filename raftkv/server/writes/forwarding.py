@@ -235,6 +235,8 @@ class Forwarder(Component):
         """Send the writes that are waiting for a leader, if a leader is now reachable. Called when a leader is found,
         and periodically.
         """
+        if not self._raft.is_leader:
+            self.take_back(())  # the change of leader may not be reported yet, and those requests must go first
         if self._returned or not (self._held or self._session.pending):
             return
         refusal = self._raft.refusal()
@@ -325,7 +327,7 @@ class Forwarder(Component):
     # ------------------------------------------------------------ events
     def _on_leader_change(self, leader: str) -> None:
         if leader != self._raft.me.node_id:
-            self.take_back(self._proposer.take_back())
+            self.take_back(())
         self._call_soon(self.retry)
 
     def _batch_finished(self) -> None:

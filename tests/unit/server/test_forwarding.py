@@ -80,12 +80,14 @@ class FakeRaft:
 class Proposals:
     def __init__(self) -> None:
         self.requests: list[PendingRequest] = []
+        self.not_proposed: list[PendingRequest] = []
 
     def add(self, request: PendingRequest) -> None:
         self.requests.append(request)
 
     def take_back(self) -> list[PendingRequest]:
-        return []
+        taken, self.not_proposed = self.not_proposed, []
+        return taken
 
 
 class Counters:
@@ -243,6 +245,28 @@ def test_a_deposed_leader_returns_a_forwarded_write_to_its_origin():
     new.deliver_to(follower)
     assert request.got == [b"+OK\r\n"]
     assert bytes(results[0][0]) == b"+OK\r\n"
+
+
+def test_a_deposed_leader_forwards_nothing_ahead_of_the_writes_that_it_has_not_proposed():
+    """A client's input can be read after the node has stepped down, and before the change of leader is reported."""
+
+    class Earlier(RecordingRequest):
+        def successors(self):
+            return [later]
+
+    deposed, leader = follower_and_leader()
+    earlier, later = Earlier(), RecordingRequest()
+    earlier.raw, deposed.proposals.not_proposed = encode_command(SET), [earlier]
+    deposed.forwarder.submit(later)
+    deposed.run_loop()
+    deposed.forwarder.take_back(deposed.proposals.take_back())
+    deposed.run_loop()
+    deposed.deliver_to(leader)
+    for number, request in enumerate(leader.proposals.requests):
+        request.complete_values([number] * request.count)
+    leader.run_loop()
+    leader.deliver_to(deposed)
+    assert (earlier.got, later.got) == ([b":0\r\n"], [b":1\r\n"])
 
 
 def test_a_response_to_an_earlier_incarnation_is_ignored():
