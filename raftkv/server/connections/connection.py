@@ -36,7 +36,7 @@ from raftkv.server.connections.listener import limits_of
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.relayed import Relay
 from raftkv.server.connections.reply_queue import PendingPipeline, ReplyQueue
-from raftkv.server.connections.reply_writer import ReplyWriter, address_of
+from raftkv.server.connections.reply_writer import BrokenTransport, ReplyWriter, address_of
 from raftkv.server.connections.state import (
     BATCHED,
     CLOSED,
@@ -286,6 +286,9 @@ class Connection(asyncio.Protocol):
         client = self.client
         self.output.is_broken = error is not None
         self.node.batch_reader.remove(client.socket_state)
+        if error is not None and self._may_finish_input():
+            self.transport = self.output.transport = BrokenTransport(partial(self.connection_lost, error))
+            return
         self.output.mark_closed()
         self.node.clients.memory.release(self)
         # The connection is part of reference cycles, and a node rarely runs the GC.
@@ -298,6 +301,14 @@ class Connection(asyncio.Protocol):
         client.run_close_cleanups()
         self.dispatcher.on_closed()
         client.blocked_command = None
+
+    def _may_finish_input(self) -> bool:
+        """Treat a reset like a half-close, and return whether commands are left. Redis too runs all that it has read, so a
+        client need not wait for its replies. Another node resends its commands instead.
+        """
+        is_first_time = not isinstance(self.transport, BrokenTransport)
+        is_plain = self.relay is None and self.client.blocked_command is None
+        return is_first_time and is_plain and self.state is not CLOSED and self.eof_received()
 
     def close(self) -> None:
         self.output.close()

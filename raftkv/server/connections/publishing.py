@@ -67,7 +67,7 @@ def publish_all(connection: Connection, first: ResolvedCommand, commands: list[A
 def publish(connection: Connection, resolved: ResolvedCommand) -> Reply | Awaitable[Reply]:
     """Handle a PUBLISH that is dispatched."""
     receivers: Reply = connection.context.run(resolved.command, resolved.argv)
-    if not (connection.node.relay.is_due and connection.context.may_block):
+    if not connection.node.relay.is_due:
         return receivers
     received = asyncio.Event()
     connection.node.relay.when_received(received.set)

@@ -230,6 +230,32 @@ class ReplyWriter:
         self.transport.abort()
 
 
+class BrokenTransport(asyncio.Transport):
+    """Stands in for a socket that the client has reset, while its remaining commands run. It discards the output."""
+
+    def __init__(self, on_closed: Callable[[], None]) -> None:
+        super().__init__()
+        self._on_closed: Callable[[], None] | None = on_closed
+
+    def close(self) -> None:
+        if self._on_closed is not None:
+            asyncio.get_running_loop().call_soon(self._on_closed)
+            self._on_closed = None
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        return True
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def _ignore(self, *_args: object, **_options: object) -> None:
+        """Do nothing."""
+
+    write = pause_reading = resume_reading = set_write_buffer_limits = _ignore
+
+
 def address_of(name: Any) -> str:
     """Format a socket address as host:port."""
     if isinstance(name, tuple):

@@ -6,7 +6,7 @@ From         Event                                          To
 FAST, READY  parsed input arrives                           RUNNING
 FAST, READY  input or EOF arrives behind a batched command  BATCHED
 FAST, READY  input follows writes, on a shard with locks    WAITING
-FAST, READY  EOF arrives while requests are in flight       WAITING
+FAST, READY  EOF or a reset while requests are in flight    WAITING
 RUNNING      the backlog is empty                           FAST or READY; after EOF or bad input, WAITING or CLOSED
 RUNNING      the next command cannot start yet              WAITING
 RUNNING      a command will reply later                     SUSPENDED

@@ -100,9 +100,9 @@ def full_disk(connection):
 
 
 @contextmanager
-def refusing_hook(connection):
+def refusing_hook(connection, kind="CHECK", function="refuse"):
     connection.request(*library("refusing", **FUNCTIONS))
-    connection.request("HOOK.ADD", "no", "*", "CHECK", "refuse")
+    connection.request("HOOK.ADD", "no", "*", kind, function)
     try:
         yield
     finally:
@@ -110,7 +110,11 @@ def refusing_hook(connection):
         connection.request("FUNCTION", "DELETE", "refusing")
 
 
-@pytest.mark.parametrize("obstacle", [full_memory, full_disk, refusing_hook])
+def hook_that_leaves_the_slot(connection):
+    return refusing_hook(connection, "AFTER", "log")
+
+
+@pytest.mark.parametrize("obstacle", [full_memory, full_disk, refusing_hook, hook_that_leaves_the_slot])
 def test_a_shard_that_refuses_pushes_takes_the_element_back(rig, owner, obstacle):
     connection, key = owner
     connection.request("RPUSH", key, JOB)
