@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+import weakref
+from collections.abc import Awaitable, Coroutine
 from typing import Any, Final
 
 from raftkv.commands.args import parse_int
@@ -96,7 +97,10 @@ def while_blocked(context: ServerContext, work: Awaitable[Reply]) -> Awaitable[R
         finally:
             client.blocked = False
 
-    return waiting()
+    wrapped = waiting()
+    if isinstance(work, Coroutine):
+        weakref.finalize(wrapped, work.close)  # a task that is cancelled before its first step never awaits it
+    return wrapped
 
 
 def check_max_one_argument(argv: Argv) -> None:

@@ -99,10 +99,11 @@ def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     eventual = context.node.eventual
     if eventual is not None and context.client.db in eventual and context.may_block:
         return while_blocked(context, _wait_eventual(context.node, eventual.replicator, wanted, timeout_ms))
-    if context.may_block:
-        return while_blocked(context, _wait(context.node, wanted, timeout_ms))
     status = context.node.replicator.status()
-    return max(0, min(wanted, followers_holding(status, status.commit_index)))
+    held = followers_holding(status, status.commit_index)
+    if context.may_block and held < min(wanted, status.voters - 1):
+        return while_blocked(context, _wait(context.node, wanted, timeout_ms))
+    return max(0, min(wanted, held))
 
 
 async def _wait(node: Node, wanted: int, timeout_ms: int) -> Reply:

@@ -44,6 +44,14 @@ def test_the_whole_pipeline_runs(shared_cluster):
         check_pipelines(shared_cluster.ports, subscriber, ["unread:a", "unread:b"])
 
 
+def test_a_wait_that_is_satisfied_does_not_end_the_pipeline(shared_cluster):
+    port = shared_cluster.ports[shared_cluster.leader()]
+    for _ in range(ROUNDS):
+        send_and_close(port, resp("WAIT", 0, 0) + resp("INCR", "unread:waited"), resets=False)
+    with Wire(port) as observer:
+        wait_until(lambda: observer.do("GET", "unread:waited") == ("bulk", b"%d" % ROUNDS), "all have run")
+
+
 def test_the_whole_pipeline_runs_across_shards(make_sharded):
     sharded = make_sharded(2, proxy=True, fsync="no")
     ports = [sharded.proxy_ports[shard][0] for shard in (0, 1)]
