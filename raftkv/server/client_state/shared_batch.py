@@ -113,7 +113,9 @@ class SharedBatch(PendingRequest):
             [*map(self.rows.__getitem__, indexes)],
             [*map(self.sizes.__getitem__, indexes)],
         )
-        if self.counts is not None and len(self.counts) == 1:
+        if self.counts is None:
+            return part
+        if len(self.counts) == 1:
             part.counts = dict.fromkeys(self.counts, part.count)
         else:
             part.counts = Counter([argv[0].upper() for argv in part.commands])
@@ -123,16 +125,11 @@ class SharedBatch(PendingRequest):
     def joined(batches: Sequence[SharedBatch]) -> SharedBatch:
         """Return one batch that takes the place of several of the same lane and kind."""
         model = next((batch for batch in batches if type(batch) is not SharedBatch), batches[0])
-        whole = model._part(
+        return model._part(
             [state for batch in batches for state in batch.socket_states],
             [row for batch in batches for row in batch.rows],
             [size for batch in batches for size in batch.sizes],
         )
-        whole.counts = counts = dict[bytes, int]()
-        for batch in batches:
-            for name, count in (batch.counts or {}).items():
-                counts[name] = counts.get(name, 0) + count
-        return whole
 
     def head(self, index: int, commands: list[Argv]) -> SharedBatch:
         """Like :meth:`select`, for ``commands``, with which the row ``index`` begins."""

@@ -1,4 +1,4 @@
-"""Keeps one batch in flight while the shards are congested, so that the commands which arrive meanwhile share the next.
+"""Keeps one batch in flight while a shard is congested, so that the commands which arrive meanwhile share the next.
 
 A batch costs its shard as much as dozens of commands, so ever more small ones would use up a busy leader. The sign of
 congestion is that batches take much longer than they can. An idle or a distant shard does not show it, and nothing waits.
@@ -19,8 +19,10 @@ IN_A_ROW: Final = 4
 """This many batches must exceed that multiple of the shortest duration by that margin, and by as many round trips as a
 transaction across shards may take.
 """
-WAIT_S_MAX: Final = 0.05
-"""The batch in flight may be slow for a reason of its own, such as a locked key."""
+WAIT_S_MIN, WAIT_S_MAX = 0.05, 1.0
+"""The batch in flight may be slow for a reason of its own, such as a locked key. So others wait for it only for twice as
+long as batches have taken lately, within these bounds.
+"""
 
 Start: TypeAlias = Callable[[Callable[[], None]], None]
 """Sends a batch, and calls the function when it has been answered. Further calls are ignored."""
@@ -42,6 +44,7 @@ class CongestionWindow:
         self._timer: TimerHandle | None = None
         self._number = self._slow = self._alone = 0
         self._shortest_s = math.inf
+        self._usual_s = self._last_s = 0.0
 
     def submit(self, start: Start) -> None:
         """Call ``start`` now, or after the batches in flight."""
@@ -49,7 +52,13 @@ class CongestionWindow:
             self._start(start)
             return
         self._waiting.append(start)
-        self._timer = self._timer or self._call_later(WAIT_S_MAX, self._start_waiting)
+        if self._timer is None:
+            wait_s = min(max(WAIT_S_MIN, 2 * self._usual_s), WAIT_S_MAX)
+            self._timer = self._call_later(wait_s, partial(self._stop_waiting, wait_s))
+
+    def _stop_waiting(self, waited_s: float) -> None:
+        self._usual_s = waited_s
+        self._start_waiting()
 
     def _start(self, start: Start) -> None:
         self._number += 1
@@ -73,6 +82,7 @@ class CongestionWindow:
         may_have_moved = self._alone >= IN_A_ROW  # nothing of ours has slowed these down
         self._shortest_s = min(took_s, slow_s if may_have_moved else self._shortest_s)
         self._slow = self._slow + 1 if took_s > slow_s + ROUND_TRIPS * self._round_trip_s() else 0
+        self._usual_s, self._last_s = min(took_s, self._last_s), took_s  # one slow batch is not usual
         self._awaited.discard(number)
         if self._waiting and not (self._awaited and self._slow):
             self._start_waiting()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
@@ -16,7 +16,7 @@ from raftkv.server.client_state import SMALL_BYTES, Consistency, PendingRequest,
 from raftkv.server.connections import ConnectionHost, ReadPath, WritePath
 from raftkv.server.proxy.congestion import CongestionWindow
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.pipelines import Scatter
+from raftkv.server.proxy.pipelines import Scatter, by_shard
 from raftkv.server.proxy.refusals import refusal_of
 from raftkv.server.proxy.router import Router
 from raftkv.server.telemetry import contain
@@ -70,7 +70,7 @@ class WritesInFlight:
 
 
 class _BatchQueue:
-    """The shared reads or writes of one lane. Those that wait for congested shards are joined."""
+    """The shared reads or writes of one lane for one shard. Those that wait while it is congested are joined."""
 
     def __init__(self, node: ConnectionHost) -> None:
         call_later, round_trip_s = asyncio.get_running_loop().call_later, node.shards.control.replica.round_trip_s
@@ -104,8 +104,8 @@ def _close_clients(batch: SharedBatch) -> None:
 class _Lane(NamedTuple):
     key: Lane
     """It is compared by identity."""
-    reads: _BatchQueue
-    writes: _BatchQueue
+    queues: defaultdict[tuple[int | None, bool], _BatchQueue]
+    """By shard, and by whether they write."""
 
 
 class Lanes:
@@ -119,7 +119,7 @@ class Lanes:
         if (lane := self._lanes.get(name := (user, consistency, database, proto))) is None:
             if len(self._lanes) >= LANES_MAX:
                 self._lanes.clear()
-            lane = self._lanes[name] = _Lane((database, proto), _BatchQueue(self._node), _BatchQueue(self._node))
+            lane = self._lanes[name] = _Lane((database, proto), defaultdict(partial(_BatchQueue, self._node)))
         return lane
 
 
@@ -172,7 +172,8 @@ class ShardPaths:
         self.is_used = True
         if isinstance(request, SharedBatch) and request.is_shared:  # none of its clients has anything else in flight
             lane = self._lanes.get(self.sender.user, self.consistency, request.database, request.proto)
-            (lane.writes if writes else lane.reads).add(request, self._send_shared)
+            for shard, batch in by_shard(self._router, request):
+                lane.queues[shard, writes].add(batch, self._send_shared)
             return
         self._queue.append(self._prepare(request, self.sender, self._start_next, writes=writes))
         if len(self._queue) == 1:

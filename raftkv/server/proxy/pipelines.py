@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache, partial
 from itertools import islice
@@ -60,6 +61,28 @@ def routed_positions() -> dict[bytes, int]:
     return key_positions() | dict.fromkeys(SCRIPTS, -2)
 
 
+def _split(router: Router, database: int, raw: bytes, count: int) -> tuple[bytes, list[Part]] | None:
+    return split_by_shard(raw, count, router.owners, routed_positions(), router.placement.prefixes_in(database))
+
+
+def by_shard(router: Router, batch: SharedBatch) -> list[tuple[int | None, SharedBatch]]:
+    """Divide a batch by the shard that each row needs. That is None for the rows that may need several."""
+    batch.counts = None  # the shards count the commands
+    found = (
+        None if router.is_eventual(batch.database) else _split(router, batch.database, batch.raw or b"", batch.count)
+    )
+    if found is None:
+        return [(None, batch)]
+    order, parts, end = array("H", found[0]), found[1], 0
+    if len(parts) == 1:
+        return [(parts[0][0], batch)]
+    rows: defaultdict[int | None, list[int]] = defaultdict(list)
+    for at, size in enumerate(batch.sizes):
+        part, end = order[end], end + size
+        rows[parts[part][0] if size == 1 or order[end - size : end].count(part) == size else None].append(at)
+    return [(shard, batch.select(own)) for shard, own in rows.items()]
+
+
 class Scatter:
     """One request on its way through the shards."""
 
@@ -98,7 +121,7 @@ class Scatter:
         """Send the commands."""
         router, request, sender = self._router, self._request, self._sender
         raw = request.raw or encode_commands(request.commands)
-        found = self._split(raw, request.count)
+        found = _split(router, sender.context.db, raw, request.count)
         if found is None or not router.scripts.are_shared(raw):
             self._start_rows()
             return
@@ -117,10 +140,6 @@ class Scatter:
             exchange = router.new_exchange(shard, sender, data, count, writes=self._writes)
             if not exchange.try_start(partial(self._answered, index)):
                 router.spawn(self._continue(index, exchange))
-
-    def _split(self, raw: bytes, count: int) -> tuple[bytes, list[Part]] | None:
-        placed = self._router.placement.prefixes_in(self._sender.context.db)
-        return split_by_shard(raw, count, self._router.owners, routed_positions(), placed)
 
     def _divert_spanning_rows(self) -> bool:
         """If any row needs several shards, start all rows in their own ways and return True."""
@@ -149,7 +168,7 @@ class Scatter:
         router, request, plain = self._router, self._request, []
         joiner = Joiner(router, self._sender, self._done, writes=self._writes)
         for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
-            if not self._split(raw or encode_commands(row.commands), size):
+            if not _split(router, self._sender.context.db, raw or encode_commands(row.commands), size):
                 joiner.add(row)
             elif request.is_shared and router.scripts.are_shared(raw):
                 plain.append(at)

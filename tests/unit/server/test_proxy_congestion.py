@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.server.proxy.congestion import IN_A_ROW, WAIT_S_MAX, CongestionWindow
+from raftkv.server.proxy.congestion import IN_A_ROW, WAIT_S_MAX, WAIT_S_MIN, CongestionWindow
 
 
 class Shard:
@@ -13,7 +13,7 @@ class Shard:
         self.window = CongestionWindow(lambda: self.now, self.call_later, lambda: round_trip_s)
 
     def call_later(self, delay_s, work):
-        assert delay_s == WAIT_S_MAX
+        self.wait_s = delay_s
         self.timers.append(work)
         return SimpleNamespace(cancel=lambda: self.timers.remove(work))
 
@@ -74,6 +74,31 @@ def test_a_batch_that_is_stuck_delays_others_only_once():
     stuck()
     stuck()
     assert len(shard.in_flight) == 1
+
+
+def test_one_slow_batch_does_not_lengthen_the_wait():
+    shard = Shard().congest()
+    shard.submit(1)
+    shard.answer(5.0)
+    assert (shard.submit(2), shard.wait_s) == (1, WAIT_S_MIN)
+
+
+def test_batches_wait_longer_for_a_shard_that_is_always_slow():
+    shard = Shard().congest()
+    shard.submit(2)
+    for took_s, wait_s in ((0.2, WAIT_S_MIN), (0.2, 0.4), (3.0, 0.4), (3.0, WAIT_S_MAX)):
+        shard.answer(took_s)
+        assert (shard.submit(1), shard.wait_s) == (1, pytest.approx(wait_s))
+
+
+def test_a_shard_that_stops_answering_gets_ever_fewer_batches():
+    shard, waits = Shard().congest(), []
+    shard.submit(1)
+    for _ in range(7):
+        shard.submit(1)
+        waits.append(shard.wait_s)
+        shard.timers[0]()
+    assert waits == [0.05, 0.1, 0.2, 0.4, 0.8, WAIT_S_MAX, WAIT_S_MAX]
 
 
 def test_a_leader_that_has_moved_away_does_not_stay_congested():
