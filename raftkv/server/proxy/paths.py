@@ -78,7 +78,7 @@ class _BatchQueue:
         self._open: list[SharedBatch] = []
         self._bytes = self._commands = 0
 
-    def add(self, batch: SharedBatch, send: Callable[[SharedBatch, Callable[[], None]], None]) -> None:
+    def add(self, batch: SharedBatch) -> None:
         size = len(batch.raw or b"")
         self._bytes, self._commands = self._bytes + size, self._commands + batch.count
         if self._open and self._bytes <= BATCH_BYTES and self._commands <= BATCH_COMMANDS:
@@ -86,12 +86,14 @@ class _BatchQueue:
             return
         self._open = parts = [batch]
         self._bytes, self._commands = size, batch.count
+        # Only a client of this batch is sure to keep the lane's user, database and protocol until the batch is sent.
+        paths: ShardPaths = batch.socket_states[0].owner.writer
 
         def start(ended: Callable[[], None]) -> None:
             whole = SharedBatch.joined(parts) if len(parts) > 1 else batch
             parts.clear()
             with contain("reply", partial(_close_clients, whole)):
-                send(whole, ended)
+                paths.send_shared(whole, ended)
 
         self._window.submit(start)
 
@@ -173,13 +175,14 @@ class ShardPaths:
         if isinstance(request, SharedBatch) and request.is_shared:  # none of its clients has anything else in flight
             lane = self._lanes.get(self.sender.user, self.consistency, request.database, request.proto)
             for shard, batch in by_shard(self._router, request):
-                lane.queues[shard, writes].add(batch, self._send_shared)
+                lane.queues[shard, writes].add(batch)
             return
         self._queue.append(self._prepare(request, self.sender, self._start_next, writes=writes))
         if len(self._queue) == 1:
             self._queue[0]()
 
-    def _send_shared(self, batch: SharedBatch, ended: Callable[[], None]) -> None:
+    def send_shared(self, batch: SharedBatch, ended: Callable[[], None]) -> None:
+        """Send a batch whose first row is this client's."""
         self._prepare(
             batch, self._shared_sender() if len(batch.rows) > 1 else self.sender, ended, writes=batch.writes
         )()
