@@ -117,6 +117,7 @@ class Batcher:
                 batch = self._open[key] = Batch(exchange, self)
             batch.calls.append((exchange, caller))
             batch.size += size
+            batch.exchange.assumes_unsharded |= exchange.assumes_unsharded
             return batch, len(batch.calls) == 1
 
     def close(self, batch: Batch) -> None:

@@ -336,7 +336,7 @@ class Policy:
             if len(requests) == 1 and requests[0].block_s:
                 yield from self._pin_stream_ids(requests[0], budget)
             while waiting and not topology.sharded:
-                waiting = yield from self._attempt(budget, topology.first, waiting)
+                waiting = yield from self._attempt(budget, topology.first, waiting, is_routed=False)
             if waiting:
                 yield from self._router(budget).run(waiting)
         except BaseException:
@@ -356,9 +356,12 @@ class Policy:
         )
 
     def _attempt(
-        self, budget: RetryBudget, shard: Shard, waiting: Sequence[Request]
+        self, budget: RetryBudget, shard: Shard, waiting: Sequence[Request], *, is_routed: bool = True
     ) -> Generator[Effect, Outcome, list[Request]]:
-        """Send as many requests as fit in one exchange. Return those that are not done, after any backoff."""
+        """Send as many requests as fit in one exchange. Return those that are not done, after any backoff.
+
+        Unless ``is_routed``, the caller takes the cluster for unsharded, whatever other operations learn meanwhile.
+        """
         chunk, later = _split(waiting) if len(waiting) > 1 else (waiting, [])
         for request in chunk:
             if request.kind is _WRITE and request.session is None and not _take(shard, request):
@@ -390,7 +393,11 @@ class Policy:
             parts.append(PACKED_STATUS)
             count += 1
         exchange = Exchange(address, b"".join(parts), count, self.options.attempt_timeout_s, left_s)
-        assumes_unsharded = exchange.assumes_unsharded = len(chunk) > 1 and self.topology.seems_unsharded
+        if is_routed:
+            assumes_unsharded = len(chunk) > 1 and self.topology.seems_unsharded
+        else:
+            assumes_unsharded = len(chunk) > 1 or chunk[0].finds_keys
+        exchange.assumes_unsharded = assumes_unsharded
         if blocking is not None:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.

@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from threading import Event
 
+import pytest
+
 from chaos.cluster import wait_until
 from raftkv.client import AsyncRaftKV, RaftKV
 
@@ -75,3 +77,38 @@ def test_pipelines_keep_their_order_during_and_after_an_add(make_sharded):
         again.increment()
         sharded.add(2)
         assert {*again.increment()} == {2}
+
+
+DBSIZE = "return redis.call('DBSIZE')"
+
+
+def test_the_concurrent_first_calls_of_a_new_client_are_routed(make_sharded):
+    sharded = make_sharded(2, fsync="no")
+    job, queue = sharded.key_in(1, "job"), sharded.key_in(0, "queue")
+
+    async def enqueue(client):
+        return await client.pipeline().set(job, 1).lpush(queue, job).execute()
+
+    async def together(call):
+        async with AsyncRaftKV(sharded[0].addresses) as client:
+            return await asyncio.gather(*(call(client) for _ in range(10)))
+
+    assert sorted(asyncio.run(together(enqueue))) == [[True, length] for length in range(1, 11)]
+    assert asyncio.run(together(lambda client: client.eval(DBSIZE, 0))) == [2] * 10
+
+
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+@pytest.mark.parametrize("reads", [0, 2], ids=["alone", "in a batch"])
+def test_a_script_sees_all_shards_although_its_client_has_not_noticed_them(make_sharded, monkeypatch, command, reads):
+    monkeypatch.setattr("raftkv.client.nodes.LEADER_CHECK_S", 3600)
+    sharded = make_sharded(1, spares=1, fsync="no")
+
+    async def scenario():
+        async with AsyncRaftKV(sharded[0].addresses) as client:
+            await client.mset({f"key:{number}": 1 for number in range(20)})
+            await asyncio.gather(*(client.ping() for _ in range(4)))  # a later handshake would show the shards
+            sharded.add(1)
+            others = [client.get(sharded.key_in(0)) for _ in range(reads)]
+            return await asyncio.gather(*others, client.execute(command, DBSIZE, 0))
+
+    assert asyncio.run(scenario())[-1] == 20
