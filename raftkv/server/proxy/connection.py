@@ -22,7 +22,7 @@ from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
 from raftkv.server.client_state import SHARD, SOCKET_BYTES, ResolvedCommand
-from raftkv.server.commands.common import while_blocked
+from raftkv.server.commands.common import read_timeout_ms, while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
     NO_KIND,
@@ -425,9 +425,19 @@ class ProxyDispatcher(Dispatcher):
         return other.unblock(error=how == [b"ERROR"])
 
     def _ask_shards(self, handler: Handler, resolved: ResolvedCommand) -> Reply:
-        work = handler(self._router, self._sender, resolved.argv)
-        is_wait = resolved.command.name.startswith("WAIT")
-        return while_blocked(self.connection.context, work) if is_wait and self.connection.context.may_block else work
+        ask, context = partial(handler, self._router, self._sender), self.connection.context
+        if resolved.command.name == "WAIT":
+            return self._wait(ask, resolved.argv)
+        work = ask(resolved.argv)
+        return while_blocked(context, work) if resolved.command.name == "WAITAOF" and context.may_block else work
+
+    async def _wait(self, ask: Callable[[Argv], Awaitable[Reply]], argv: Argv) -> Reply:
+        """Look before blocking, because a blocked client that closes loses the rest of its pipeline."""
+        wanted, context = parse_int(argv[1]), self.connection.context
+        read_timeout_ms(argv[2])
+        held = await ask([*argv[:2], b"1"])
+        must_wait = isinstance(held, int) and held < wanted and context.may_block
+        return await while_blocked(context, ask(argv)) if must_wait else held
 
     async def _load_script(self, resolved: ResolvedCommand) -> Reply:
         """Leave SCRIPT LOAD to a shard with a leader, which can check the user's permissions. Repeating it is harmless."""

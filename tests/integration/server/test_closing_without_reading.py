@@ -44,12 +44,15 @@ def test_the_whole_pipeline_runs(shared_cluster):
         check_pipelines(shared_cluster.ports, subscriber, ["unread:a", "unread:b"])
 
 
-def test_a_wait_that_is_satisfied_does_not_end_the_pipeline(shared_cluster):
-    port = shared_cluster.ports[shared_cluster.leader()]
+def check_satisfied_wait(port):
     for _ in range(ROUNDS):
         send_and_close(port, resp("WAIT", 0, 0) + resp("INCR", "unread:waited"), resets=False)
     with Wire(port) as observer:
         wait_until(lambda: observer.do("GET", "unread:waited") == ("bulk", b"%d" % ROUNDS), "all have run")
+
+
+def test_a_wait_that_is_satisfied_does_not_end_the_pipeline(shared_cluster):
+    check_satisfied_wait(shared_cluster.ports[shared_cluster.leader()])
 
 
 def test_the_whole_pipeline_runs_across_shards(make_sharded):
@@ -57,6 +60,7 @@ def test_the_whole_pipeline_runs_across_shards(make_sharded):
     ports = [sharded.proxy_ports[shard][0] for shard in (0, 1)]
     with Wire(ports[1]) as subscriber:
         check_pipelines(ports, subscriber, [sharded.key_in(0), sharded.key_in(1)])
+    check_satisfied_wait(ports[0])
 
 
 @pytest.mark.parametrize("last", ["BLPOP unread:jobs 0", "BLPOP unread:empty 0", "WAIT 9 0", "MONITOR", "PSYNC ? -1"])
