@@ -79,7 +79,15 @@ def _framed(step: Step) -> Iterator[Argv]:
     for group in step.groups:
         commands = batch.commands_in(group)
         yield [b"SELECT", b"%d" % group.database]
-        yield from [[b"MULTI"], *commands, [b"EXEC"]] if group.kind == batch.TXN else commands
+        if group.kind == batch.TXN:
+            yield from [[b"MULTI"], *commands, [b"EXEC"]]
+            continue
+        for argv in commands:
+            yield argv
+            # It can store a hash whose fields have all expired. DBSIZE counts that until its log entry ends, and a
+            # pipeline may take any number of entries.
+            if b"RESTORE" in map(bytes.upper, argv):
+                yield [b"ECHO", b"the entry ends here"]
     yield [b"UNWATCH"]
 
 
