@@ -38,7 +38,7 @@ from raftkv.server.client_state.resolved import (
     request_too_large,
     resolve,
 )
-from raftkv.server.client_state.session_batch import SessionBatch
+from raftkv.server.client_state.session_batch import SessionBatch, pipelined_requests
 from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBatch
 from raftkv.server.client_state.spool import PATIENCE_S, POLL_S, unreadable_error
 
@@ -83,6 +83,7 @@ __all__ = [
     "is_stored",
     "may_hold_errors",
     "parse_consistency",
+    "pipelined_requests",
     "request_too_large",
     "resolve",
     "slot_of_reply",

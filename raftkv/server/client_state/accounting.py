@@ -118,9 +118,11 @@ class Accounting:
                 self.monitors.finished(client, request.commands, request.database)
         if micros >= self._slowlog.threshold_us >= 0:
             for client, request in islice(_by_client(requests), MAX_SLOWLOG_RECORDS):
-                argv = as_sent(unwrap_script(request.commands[0]))[0]
-                console = client.name == CONSOLE_CLIENT_NAME
-                self._slowlog.record(argv, micros, client.address, client.name, self._wall_s, console=console)
+                self._log_slow(client, as_sent(unwrap_script(request.commands[0]))[0], micros)
+
+    def _log_slow(self, client: Client, argv: Argv, micros: int) -> None:
+        console = client.name == CONSOLE_CLIENT_NAME
+        self._slowlog.record(argv, micros, client.address, client.name, self._wall_s, console=console)
 
     def _sample(self, request: PendingRequest) -> None:
         """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
@@ -165,14 +167,19 @@ class Accounting:
                 stat.latency.counts[0] += 1
         return True
 
-    def record_unseen_batch(self, batch: PendingRequest, scanned: list[ScannedGroup], started: float) -> bool:
-        """Record a batch of the session requests ``scanned``, which succeeded, unless MONITOR or the slow log needs them.
+    def record_unseen_batch(
+        self, batch: PendingRequest, senders: list[ClientSocket], scanned: list[ScannedGroup], started: float
+    ) -> bool:
+        """Record a batch of the session requests ``scanned``, which succeeded, unless MONITOR needs them.
         Return False in that case, and the caller must use :meth:`record_command`.
         """
         seconds, sampler, counts = self.monotonic() - started, self.sampler, batch.counts or {}
-        if self.monitors.clients or seconds * 1e6 >= self._slowlog.threshold_us >= 0:
+        if self.monitors.clients:
             return False
         try:
+            if (micros := int(seconds * 1e6)) >= self._slowlog.threshold_us >= 0:
+                for sender, request in zip(senders[:MAX_SLOWLOG_RECORDS], scanned, strict=False):
+                    self._log_slow(sender.owner.client, parse_commands(request[0])[0], micros)
             for name in counts:
                 (self._stats.get(name) or self._stat(name, [name])).observe_many(counts[name], seconds)
             if sampler.skip >= batch.count:
@@ -241,7 +248,7 @@ class Accounting:
             return
         micros = int(seconds * 1e6)
         if micros >= self._slowlog.threshold_us >= 0 and "skip_slowlog" not in command.flags:
-            self._slowlog.record(argv, micros, client.address, client.name, self._wall_s, console=console)
+            self._log_slow(client, argv, micros)
 
     def count_rejected(self, argv: Argv, command: Command | None) -> None:
         """Count a command that was rejected before it ran. ``command`` is None if the lookup of ``argv`` failed."""

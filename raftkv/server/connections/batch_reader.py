@@ -26,7 +26,7 @@ from raftkv.fast import ClientSocket, read_sockets
 from raftkv.fast.plain import BATCH_BYTES, SESSION, CommandBatch
 from raftkv.platform.polling import READABLE, Poller
 from raftkv.platform.sockets import unread_bytes
-from raftkv.server.client_state import SMALL_BYTES, SessionBatch, SharedBatch
+from raftkv.server.client_state import SMALL_BYTES, SessionBatch, SharedBatch, pipelined_requests
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
 from raftkv.server.connections.pop_batches import PopBatcher
 from raftkv.server.connections.transaction_rows import BatchWithGroups, TransactionRows
@@ -141,6 +141,7 @@ class BatchReader:
             batches, others = read_sockets(events, self._socket_states, settings.proto_max_bulk_len, node.now, table)
             if others and table is not None:
                 others = self._transactions.take(others, self._socket_states, batches)
+                others = [item for item in others if not self._take_sessions(*item, batches)]
         except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
             _close([self._socket_states[socket] for socket, _ in events if socket in self._socket_states], error)
             return
@@ -167,6 +168,18 @@ class BatchReader:
                 return
         if others:
             self._dispatch(others)
+
+    def _take_sessions(self, socket: int, data: bytes | None, batches: list[CommandBatch]) -> bool:
+        node, state = self._node, self._socket_states.get(socket)
+        if (
+            data
+            and state
+            and (found := pipelined_requests(state, data, node.settings.proto_max_bulk_len, node.routing.table))
+        ):
+            state.last_interaction = node.now
+            batches.append(found)
+            return True
+        return False
 
     def _submit_sessions(self, found: CommandBatch) -> None:
         node, owner = self._node, found[1][0].owner

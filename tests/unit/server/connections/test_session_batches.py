@@ -10,7 +10,7 @@ from raftkv import fast
 from raftkv.errors import UnknownOutcomeError
 from raftkv.fast.plain import SESSION, WRITE
 from raftkv.machine.batch import OPEN, PLAIN, RUN, TXN, Group, SessionRequest, encode_group, header
-from raftkv.server.client_state import PendingGroup, PendingRequest, SessionBatch
+from raftkv.server.client_state import PendingGroup, PendingRequest, SessionBatch, pipelined_requests
 from raftkv.server.connections.state import CLOSED, FAST, WAITING
 from raftkv.versions import V4
 from tests.unit.server.connections.harness import Host, resp
@@ -63,6 +63,11 @@ class Server:
             peer.client.db, peer.client.proto = lane
             peer.connection.data_received(self.request(*request))
 
+    def take_pipeline(self, data, lane=(0, 2)):
+        """Connect a client, and return the batch that its input forms, if any."""
+        self.read([data], lane)
+        return pipelined_requests(self.peers[-1].client.socket_state, data, LIMIT, self.node.routing.table)
+
     def finish(self):
         self.cluster.run_loop()
         self.cluster.settle()
@@ -98,6 +103,43 @@ def test_a_batch_logs_replies_and_counts_like_the_general_path(tmp_path, lane, m
     batched.submit(*numbered, lane=lane)
     single.submit_singly(*numbered, lane=lane)
     assert batched.effects() == single.effects()
+
+
+@pytest.mark.parametrize("lane", [(0, 2), (3, 3)])
+@pytest.mark.parametrize("member", "ab")
+@pytest.mark.parametrize("threshold_us", [-1, 0])
+@pytest.mark.parametrize("third", ["GETDEL none", "LPUSH n x"], ids=["no error", "an error"])
+def test_the_requests_of_one_client_form_a_batch(tmp_path, lane, member, threshold_us, third):
+    batched, single = Server(tmp_path, member), Server(tmp_path, member)
+    for server in (batched, single):
+        server.node.account.sampler.enable(True)
+        server.node.slowlog.threshold_us = threshold_us
+    data = b"".join(map(batched.request, (1, 2, 3, 1), ("INCR n", "ZINCRBY z 1.5 m", third, "INCR n")))
+    found = batched.take_pipeline(data, lane)
+    batched.member.forwarder.submit(SessionBatch(found, LIMIT, batched.node.metrics, batched.node.account))
+    single.read([data], lane)
+    single.peers[0].connection.data_received(data)
+    assert [server.peers[0].send("ECHO later") for server in (batched, single)] == [b""] * 2
+    assert batched.effects() == single.effects()
+
+
+def test_a_pipeline_with_anything_else_or_of_a_restricted_user_forms_none(tmp_path):
+    server = Server(tmp_path)
+    one = server.request(1, "INCR n")
+    for rest in resp("GET n"), one[:-1], server.request(2, "BLPOP l 0"), resp("MULTI", "INCR n", "EXEC"):
+        assert server.take_pipeline(one + rest) is None
+    server.node.restrict("+@all ~n")
+    assert server.take_pipeline(one * 2) is None
+
+
+def test_the_batch_of_one_client_keeps_its_order_through_a_change_of_leader(tmp_path):
+    server = Server(tmp_path)
+    found = server.take_pipeline(b"".join(server.request(number, f"RPUSH list {number}") for number in (1, 2, 3)))
+    server.member.forwarder.submit(SessionBatch(found, LIMIT, server.node.metrics, server.node.account))
+    server.cluster.run_loop()
+    server.cluster.elect("c")
+    server.cluster.a.lose_proposals()
+    assert (server.finish(), server.cluster.stored()) == ([b":1\r\n:2\r\n:3\r\n"], [b"1", b"2", b"3"])
 
 
 def test_only_a_single_request_of_an_unrestricted_user_joins(tmp_path):
