@@ -26,6 +26,8 @@ CALL_BYTES_MAX: Final = 16 * 1024
 BATCH_BYTES_MAX: Final = 64 * 1024
 """A node reads this much at once, and starts it without parsing if it ends with a whole command."""
 BATCH_CALLS_MAX: Final = 128
+WAIT_SLACK_S: Final = 0.01
+"""A batch has the deadline of its first call, so the others must have about as much time left."""
 LATE_S: Final = 0.2
 LATE_FACTOR: Final = 4
 """The callers of a batch stop waiting for each other, if they may, after that time and this multiple of a recent batch's.
@@ -113,7 +115,12 @@ class Batcher:
             return None, False
         with self._lock:
             batch = self._open.get(key)
-            if batch is None or len(batch.calls) == BATCH_CALLS_MAX or batch.size + size > BATCH_BYTES_MAX:
+            if (
+                batch is None
+                or len(batch.calls) == BATCH_CALLS_MAX
+                or batch.size + size > BATCH_BYTES_MAX
+                or abs(exchange.wait_s - batch.exchange.wait_s) > WAIT_SLACK_S
+            ):
                 batch = self._open[key] = Batch(exchange, self)
             batch.calls.append((exchange, caller))
             batch.size += size

@@ -16,7 +16,7 @@ _OPTION_WORDS: Final = {b"BY": 2, b"GET": 2, b"LIMIT": 3, b"STORE": 2, b"STOREDI
 _IRREGULAR: Final = frozenset(
     {*NUMKEYS_AT, *_OPTIONS_AT, b"HISTORY.AT", b"HISTORY.REVERT", b"MIGRATE", b"XREAD", b"XREADGROUP"}
 )
-_ONE_KEY_AT: Final = {
+ONE_KEY_AT: Final = {
     name: at for name, at in FIRST_KEY_AT.items() if name not in LAST_KEY_AND_STEP and name not in _IRREGULAR
 }
 SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
@@ -34,7 +34,7 @@ def slots_of(commands: Iterable[Sequence[bytes]], placed: SlotOf = key_slot) -> 
     for argv in commands:
         name = argv[0].upper()
         slot_of = key_slot if name == b"SPUBLISH" else placed
-        if 0 < (at := _ONE_KEY_AT.get(name, 0)) < len(argv):
+        if 0 < (at := ONE_KEY_AT.get(name, 0)) < len(argv):
             slots.add(slot_of(argv[at]))
         elif name != b"CLUSTER":
             slots.update(map(slot_of, keys_of(argv)))

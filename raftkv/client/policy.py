@@ -53,7 +53,7 @@ from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order, keep_order
+from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order, keep_order, plain_owner
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
@@ -83,8 +83,6 @@ EXCHANGE_BYTES_MAX: Final = 4 * 1024 * 1024
 DEADLINE_S: Final = 10.0
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
-_BATCH_AGE_S_MAX: Final = 0.01
-"""Only a call that has just begun may join a batch, because the batch has the deadline of its first call."""
 _BLOCKED_S_MIN: Final = 0.25
 """A blocking command that is redirected after this long had reached the right shard, so the redirect is no failure."""
 _PAUSES_S: Final = (*(BACKOFF_S_MIN * 2**failures for failures in range(6)), BACKOFF_S_MAX)
@@ -337,6 +335,8 @@ class Policy:
                 yield from self._pin_stream_ids(requests[0], budget)
             while waiting and not topology.sharded:
                 waiting = yield from self._attempt(budget, topology.first, waiting, is_routed=False)
+            if len(waiting) == 1 and not self._spreads_reads and (owner := plain_owner(topology, waiting[0])):
+                waiting = yield from self._attempt(budget, owner, waiting)
             if waiting:
                 yield from self._router(budget).run(waiting)
         except BaseException:
@@ -403,7 +403,7 @@ class Policy:
             # version 5, a delayed copy of the request could undo it.
             exchange.block_s, exchange.reuse = block_s, not blocking.in_doubt
         elif len(waiting) == 1 and not check and is_batchable(chunk[0]):
-            if budget.last_error is None and left_s > self.options.deadline_s - _BATCH_AGE_S_MAX:
+            if budget.last_error is None:
                 exchange.batch_key = address, (writes := chunk[0].kind is _WRITE)
                 # Only a shard holds writes back for a lock or a move. An eventual database would apply a retry again.
                 exchange.may_abandon = not writes or (self.topology.sharded and not self.topology.eventual)

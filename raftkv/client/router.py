@@ -25,7 +25,7 @@ from typing import Final, TypeAlias
 from raftkv.client.command_table import DATA_READS, DATA_WRITES, WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
 from raftkv.client.errors import CrossSlotError, ResponseError, typed_error
-from raftkv.client.key_slots import SCRIPTS, keys_of
+from raftkv.client.key_slots import ONE_KEY_AT, SCRIPTS, keys_of
 from raftkv.client.kinds import KILLS, ORDINARY, full_name
 from raftkv.client.legacy.version9_spanning import MERGED, gather
 from raftkv.client.read_tokens import ReadTokens
@@ -49,6 +49,7 @@ SCRIPTS_MAX: Final = 64
 _PIPELINE: Final = b"RAFT.PIPELINE"
 _UNKNOWN_COMMAND: Final = "UNKNOWN COMMAND 'RAFT.PIPELINE'"
 _JOINABLE: Final = (DATA_READS | DATA_WRITES) & ORDINARY.keys()
+_PLAIN_KEY_AT: Final = {name: at for name, at in ONE_KEY_AT.items() if name in _JOINABLE and name != b"SORT_RO"}
 _ABORTED: Final = "was aborted by SCRIPT KILL"
 _ANY_DATABASE: Final = frozenset({b"PUBSUB", b"SPUBLISH", b"RAFT.TOKEN"})
 """The routed commands that do not depend on the selected database."""
@@ -298,6 +299,17 @@ class Router:
 
     def _gather(self, request: Request) -> Generator[Effect, Outcome, object]:
         return gather(request, self._topology, self._rng, self._send, self.refresh, self._backoff_s)
+
+
+def plain_owner(topology: Topology, request: Request) -> Shard | None:
+    """Return where a :class:`Router` would send a new command with one key, which saves creating one. Otherwise None."""
+    argv = request.commands[0]
+    is_new = request.session is None and request.joined is None and not (request.done or request.is_overtaken)
+    if not is_new or request.atomic or topology.eventual or not topology.has_current_map:
+        return None
+    request.place(topology.slot_of)
+    at = _PLAIN_KEY_AT.get(argv[0].upper(), 0)
+    return topology.owner(request.slot_of(argv[at])) if 0 < at < len(argv) else None
 
 
 def joinable(waiting: Sequence[Request]) -> Sequence[Request]:

@@ -85,6 +85,11 @@ class Topology:
         return bool(self._owners)
 
     @property
+    def has_current_map(self) -> bool:
+        """Whether they are known, and nothing has called them into question."""
+        return not self._stale and bool(self._owners)
+
+    @property
     def has_transactions(self) -> bool:
         """Whether all shards are known to have cluster version 10, with which each gets an incarnation."""
         return all(shard.number in self._incarnations for shard in self.active())

@@ -23,7 +23,7 @@ __all__ = ["cluster"]
 @pytest.fixture(autouse=True)
 def _never_late(monkeypatch):
     monkeypatch.setattr(batching, "LATE_S", 600.0)
-    monkeypatch.setattr("raftkv.client.policy._BATCH_AGE_S_MAX", 600.0)
+    monkeypatch.setattr(batching, "WAIT_SLACK_S", 600.0)
 
 
 def record(client):
@@ -144,6 +144,13 @@ def test_a_slow_read_does_not_hold_up_its_batch_or_the_next_calls(cluster, monke
         slow.cancel()
 
     run(cluster, scenario, attempt_timeout_s=600, deadline_s=600)
+
+
+def test_calls_share_a_batch_if_they_have_about_as_much_time_left(monkeypatch):
+    monkeypatch.setattr(batching, "WAIT_SLACK_S", 0.01)
+    batcher = batching.Batcher(float)
+    calls = [Exchange("a:1", b"x", 1, 3, left_s) for left_s in (10, 9.995, 4, 4.005, 10)]
+    assert [batcher.join(call, Future())[1] for call in calls] == [True, False, True, False, True]
 
 
 def test_the_batches_of_a_slow_node_get_more_time():
