@@ -696,12 +696,16 @@ class Policy:
                 shard = router.owner(request)
                 request.whole_keyspace |= request.crosses_slots and not self.topology.eventual
             address, timeout_s = shard.nodes.pick(), self.options.attempt_timeout_s
-            outcome = yield Exchange(address, request.encode(), request.replies, timeout_s, left_s, hold=True)
+            exchange = Exchange(address, request.encode(), request.replies, timeout_s, left_s, hold=True)
+            exchange.assumes_unsharded = not self.topology.sharded
+            outcome = yield exchange
             self._handle_outcome(shard, [request], outcome, 0, address, budget)
             if outcome.connection is not None:
                 return address, outcome.connection
             if request.done:
                 raise request.reply
+            if budget.last_error is not None and budget.last_error.message == NOW_SHARDED:
+                yield from self._attempt(budget, shard, [Request([STATUS], RequestKind.READ)])  # learns of the shards
             yield Wait(budget.backoff_s())
 
     def run_pinned(
@@ -749,11 +753,7 @@ class Policy:
             elif isinstance(reply, ResponseError) and reply.code in _REFUSED:
                 self._redirected(shard, request, reply, address)
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
-            elif (
-                isinstance(reply, ResponseError)
-                and reply.code == "CROSSSLOT"
-                and (not self.topology.sharded or reply.message.endswith(NEEDS_OTHER_SLOTS))
-            ):
+            elif isinstance(reply, ResponseError) and self._has_missed_change(request, reply):
                 self._doubt_map(shard)
                 reply = NoLeaderError(f"the transaction did not happen, as the shards have changed: {reply}")
             elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
@@ -770,6 +770,13 @@ class Policy:
         else:
             request.finish(ConnectionLostError(f"the transaction did not happen: {outcome.error}"))
         return False
+
+    def _has_missed_change(self, request: Request, reply: ResponseError) -> bool:
+        """Return whether a refusal shows that the cluster has become sharded, or has other placement rules."""
+        needs_other_slots = reply.message.endswith(NEEDS_OTHER_SLOTS)
+        if reply.code == "CROSSSLOT":
+            return needs_other_slots or not self.topology.sharded
+        return needs_other_slots and request.finds_keys and not self.topology.sharded
 
 
 def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]]:

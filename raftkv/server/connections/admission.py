@@ -28,6 +28,7 @@ from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, 
 from raftkv.server.commands.connection import leave_transaction, selects_branch
 from raftkv.server.commands.keyspace_settings import is_keyspace_wide
 from raftkv.server.commands.memory_settings import is_shared
+from raftkv.server.commands.slots import orders_pipelines
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.connections.host import ConnectionHost
 
@@ -99,7 +100,7 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
     A command that has waited since its admission calls this again, because the permissions may have changed.
     """
     resolved.authorized = _authorized(node, client, resolved.command, resolved.argv)
-    if client.strict_scripts and not client.eventual:
+    if (client.strict_scripts or _must_see_all_shards(node, client)) and not client.eventual:
         resolved.authorized = mark_proxied(resolved.authorized)
     if resolved.reports_reads:
         resolved.authorized = ask_for_reads(resolved.authorized, node.machine.cluster_version)
@@ -139,6 +140,15 @@ def _check_debugging(client: Client, resolved: ResolvedCommand) -> None:
         client.refresh_dispatch()
     elif client.script_debug and _inner_command(resolved).name.startswith("EVAL"):
         raise no_debugger_error()
+
+
+def _must_see_all_shards(node: ConnectionHost, client: Client) -> bool:
+    """A client that has missed the first add may finish its watched transaction, but not take this shard for all."""
+    return (
+        _has_missed_sharding(node, client)
+        and not client.whole_keyspace
+        and orders_pipelines(node.machine.cluster_version)
+    )
 
 
 def _has_missed_sharding(node: ConnectionHost, client: Client) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import cache
 from threading import Event
 
 import pytest
@@ -112,3 +113,20 @@ def test_a_script_sees_all_shards_although_its_client_has_not_noticed_them(make_
             return await asyncio.gather(*others, client.execute(command, DBSIZE, 0))
 
     assert asyncio.run(scenario())[-1] == 20
+
+
+@pytest.mark.parametrize("is_watching", [False, True], ids=["before WATCH", "after WATCH"])
+def test_so_does_a_script_in_a_watched_transaction(make_sharded, monkeypatch, is_watching):
+    monkeypatch.setattr("raftkv.client.nodes.LEADER_CHECK_S", 3600)
+    sharded = make_sharded(1, spares=1, fsync="no")
+    add = cache(lambda: sharded.add(1))
+
+    def count(transaction):
+        add()
+        return transaction.multi().incr("{b}runs").eval(DBSIZE, 0).execute()
+
+    with RaftKV(sharded[0].addresses, deadline_s=60) as client:
+        client.mset({f"key:{number}": 1 for number in range(20)})
+        if not is_watching:
+            add()
+        assert (client.transaction(count, "b"), sharded.owner("b")) == ([1, 21], 0)

@@ -203,7 +203,7 @@ def test_threads_share_an_exchange_and_survive_an_interrupt_of_its_sender(cluste
 
         def interrupted(connection, effect, until):
             outcome = exchange(connection, effect, until)
-            if is_interrupted and effect.replies > 1:
+            if is_interrupted and effect.batch_key and effect.replies > 1:
                 raise KeyboardInterrupt
             return outcome
 
