@@ -417,7 +417,8 @@ class Dispatcher:
         if self._is_paused(resolved):
             return 0
         client.socket_state.last_command = name = command.full_name
-        if name in _FOLLOW_SLOT and self._is_for_another_shard(resolved):
+        is_coordinated = client.whole_keyspace and client.transaction is not None and not client.eventual
+        if name in _FOLLOW_SLOT and not is_coordinated and self._is_for_another_shard(resolved):
             return 1
         if client.transaction is None or name in _IMMEDIATE:
             if client.tracking is not None and client.transaction is not None and ends_transaction(resolved):

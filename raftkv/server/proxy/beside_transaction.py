@@ -7,6 +7,7 @@ EVALSHA may need them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from raftkv.errors import RaftKVError
 from raftkv.fast import split_replies
@@ -19,6 +20,7 @@ from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.info import has_keyspace, with_all_keys
 from raftkv.server.proxy.router import Router
 from raftkv.server.proxy.spanning import spanning_handler
+from raftkv.store.slots import key_slot
 
 
 def runs_beside(client: Client, item: ResolvedCommand) -> bool:
@@ -39,15 +41,29 @@ async def exec_with_rest(router: Router, connection: Connection, sender: Sender,
     client.transaction = rest = [item for at, item in enumerate(queue) if at not in beside]
     if not client.eventual:
         await router.scripts.share(item.argv for item in rest)
+    receivers = {} if client.eventual else await _count_receivers(router, sender, rest)
     reply = await pending if isinstance(pending := start(), Awaitable) else pending
-    if beside and isinstance(reply, Raw) and reply.startswith(b"*%d\r\n" % len(rest)):
+    if (beside or receivers) and isinstance(reply, Raw) and reply.startswith(b"*%d\r\n" % len(rest)):
         reply = [*map(Raw, split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(rest)) or ())]
+    if receivers and isinstance(reply, list):
+        reply = [receivers.get(at, own) for at, own in enumerate(reply)]
     room = connection.output.max_reply_bytes
     for at, own in beside.items() if isinstance(reply, list) else ():
         found = own if queue[at].command.scope == "data" else await _run(router, connection, sender, queue[at])
         reply.insert(at, found if room >= 0 else Raw(REPLY_TOO_LARGE))  # sending them will disconnect the client
         room -= payload_bytes(found)
     return reply
+
+
+async def _count_receivers(router: Router, sender: Sender, queue: list[ResolvedCommand]) -> dict[int, int]:
+    """Return the reply to each SPUBLISH, by position. Only a channel's own shard knows its subscribers."""
+    channels = {at: item.argv[1] for at, item in enumerate(queue) if item.command.name == "SPUBLISH"}
+    counts: dict[bytes, int] = {}
+    with suppress(RaftKVError):  # the transaction needs the same shard, and reports its failure
+        for channel in dict.fromkeys(channels.values()):
+            own, argv = sender.but(unrestricted=True, proto=2), [b"PUBSUB", b"SHARDNUMSUB", channel]
+            _, counts[channel] = await router.call(own, argv, key_slot(channel), writes=False)
+    return {at: counts[channel] for at, channel in channels.items() if channel in counts}
 
 
 async def _run(router: Router, connection: Connection, sender: Sender, item: ResolvedCommand) -> Reply:

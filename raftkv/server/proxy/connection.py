@@ -353,7 +353,8 @@ class ProxyDispatcher(Dispatcher):
     def _exec(self, resolved: ResolvedCommand) -> Reply:
         client, start = self.client, partial(self._start_transaction, resolved)
         needs_more = (
-            item.command.name.startswith("EVAL") or runs_beside(client, item) for item in client.transaction or ()
+            item.command.name.startswith(("EVAL", "SPUBLISH")) or runs_beside(client, item)
+            for item in client.transaction or ()
         )
         if resolved.command.name == "EXEC" and any(needs_more):
             return exec_with_rest(self._router, self.connection, self._sender, start)

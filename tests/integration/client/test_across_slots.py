@@ -290,3 +290,17 @@ def test_shards_of_the_previous_release_give_crossslot_until_all_are_upgraded(ma
             shard.heal()
             wait_for_version(shard)
         assert db.pipeline(transaction=True).incr(a).incr(b).execute() == [1, 1]
+
+
+def test_a_watched_transaction_publishes_to_a_channel_of_another_shard(make_sharded):
+    sharded = make_sharded(2, proxy=True, fsync="no")
+    key, channel = sharded.key_in(0), sharded.key_in(1)
+    with RaftKV(sharded.addresses) as client, sharded.connect(1) as subscriber:
+        subscriber.request("SSUBSCRIBE", channel)
+        with client.watch(key) as transaction:
+            assert transaction.multi().incr(key).add("SPUBLISH", channel, "news").execute() == [1, 1]
+        assert subscriber.read()[-1] == b"news"
+        with sharded.connect_proxy(0) as proxy:
+            for words in ("MULTI",), ("SPUBLISH", channel, "more"), ("WAIT", 0, 0), ("INCR", key):
+                proxy.request(*words)
+            assert proxy.request("EXEC") == [1, 0, 2]
