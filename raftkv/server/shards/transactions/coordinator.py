@@ -306,7 +306,7 @@ class TransactionCoordinator:
             keyspace = self._replica.machine.keyspace
             slots = [claim_of_part(keyspace, parts[shard]).slots for shard in sorted(parts)]
             is_placed = not all(map(keyspace.placement.slots.isdisjoint, slots))
-            if not is_placed:  # otherwise a client that knows no rules would come back here
+            if not (is_placed and decider in self._view.owners()):  # or a client that knows no rules would come back
                 raise SlotError(min(slots[-1], default=0))
         if all(self._view.cluster_version(shard) in TRANSACTION_SUMS for shard in (decider, *parts)):
             attempt.id = marked(attempt.id)
