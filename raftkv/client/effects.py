@@ -40,7 +40,7 @@ class Exchange:
     of a new connection does not change the client's view of the cluster.
     """
     assumes_unsharded: bool = False
-    """Whether a shard must refuse it: a pipeline would lose its order there, and a script would miss keys."""
+    """Whether a shard must refuse it: a pipeline would lose its order there, and a script or a flush miss keys."""
     batch_key: tuple[str, bool] | None = None
     """The address and whether it writes, if it may be sent together with other callers' exchanges that have this key."""
     may_abandon: bool = False

@@ -393,11 +393,9 @@ class Policy:
             parts.append(PACKED_STATUS)
             count += 1
         exchange = Exchange(address, b"".join(parts), count, self.options.attempt_timeout_s, left_s)
-        if is_routed:
-            assumes_unsharded = len(chunk) > 1 and self.topology.seems_unsharded
-        else:
-            assumes_unsharded = len(chunk) > 1 or chunk[0].finds_keys
-        exchange.assumes_unsharded = assumes_unsharded
+        assumes_unsharded = exchange.assumes_unsharded = (not is_routed or self.topology.seems_unsharded) and (
+            len(chunk) > 1 or chunk[0].spans_shards or chunk[0].finds_keys
+        )
         if blocking is not None:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.
@@ -497,6 +495,8 @@ class Policy:
         if not isinstance(replies[-1], dict) or b"shard" not in replies[-1]:
             return False
         self.topology.learn(address, replies[-1])
+        if isinstance(refusal := request.reply_among(replies), ResponseError) and refusal.message == NOW_SHARDED:
+            return False
         request.in_doubt = request.kind is _WRITE
         return True
 
@@ -753,7 +753,11 @@ class Policy:
             elif isinstance(reply, ResponseError) and reply.code in _REFUSED:
                 self._redirected(shard, request, reply, address)
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
-            elif isinstance(reply, ResponseError) and self._has_missed_change(request, reply):
+            elif (
+                isinstance(reply, ResponseError)
+                and reply.code == "CROSSSLOT"
+                and (not self.topology.sharded or reply.message.endswith(NEEDS_OTHER_SLOTS))
+            ):
                 self._doubt_map(shard)
                 reply = NoLeaderError(f"the transaction did not happen, as the shards have changed: {reply}")
             elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
@@ -770,13 +774,6 @@ class Policy:
         else:
             request.finish(ConnectionLostError(f"the transaction did not happen: {outcome.error}"))
         return False
-
-    def _has_missed_change(self, request: Request, reply: ResponseError) -> bool:
-        """Return whether a refusal shows that the cluster has become sharded, or has other placement rules."""
-        needs_other_slots = reply.message.endswith(NEEDS_OTHER_SLOTS)
-        if reply.code == "CROSSSLOT":
-            return needs_other_slots or not self.topology.sharded
-        return needs_other_slots and request.finds_keys and not self.topology.sharded
 
 
 def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]]:

@@ -21,6 +21,7 @@ from raftkv.commands.scripts.evaluation import no_debugger_error
 from raftkv.errors import NOW_SHARDED, AuthError, BusyError, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.batch import SESSION_ID_BYTES, WATCH
+from raftkv.machine.packed import key_positions
 from raftkv.machine.sessions import SessionError
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.access import session_signature
@@ -28,7 +29,6 @@ from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, 
 from raftkv.server.commands.connection import leave_transaction, selects_branch
 from raftkv.server.commands.keyspace_settings import is_keyspace_wide
 from raftkv.server.commands.memory_settings import is_shared
-from raftkv.server.commands.slots import orders_pipelines
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.connections.host import ConnectionHost
 
@@ -71,7 +71,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
             f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
-    if _has_missed_sharding(node, client) and not (client.watches or command.name in _TELL_OF_SHARDS):
+    if _has_missed_sharding(node, client) and not _may_miss_sharding(client, command):
         raise BusyError(NOW_SHARDED)
     if client.deselected and _uses_selected_database(resolved):
         raise CommandError(f"{client.deselected}, so this connection has no database; choose one with SELECT")
@@ -100,7 +100,7 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
     A command that has waited since its admission calls this again, because the permissions may have changed.
     """
     resolved.authorized = _authorized(node, client, resolved.command, resolved.argv)
-    if (client.strict_scripts or _must_see_all_shards(node, client)) and not client.eventual:
+    if client.strict_scripts and not client.eventual:
         resolved.authorized = mark_proxied(resolved.authorized)
     if resolved.reports_reads:
         resolved.authorized = ask_for_reads(resolved.authorized, node.machine.cluster_version)
@@ -142,17 +142,15 @@ def _check_debugging(client: Client, resolved: ResolvedCommand) -> None:
         raise no_debugger_error()
 
 
-def _must_see_all_shards(node: ConnectionHost, client: Client) -> bool:
-    """A client that has missed the first add may finish its watched transaction, but not take this shard for all."""
-    return (
-        _has_missed_sharding(node, client)
-        and not client.whole_keyspace
-        and orders_pipelines(node.machine.cluster_version)
-    )
-
-
 def _has_missed_sharding(node: ConnectionHost, client: Client) -> bool:
     return client.assumes_unsharded and node.machine.shards.number is not None
+
+
+def _may_miss_sharding(client: Client, command: Command) -> bool:
+    """A transaction with watched keys may go on, unless a command could take this shard's keys for all keys."""
+    if not client.watches:
+        return command.name in _TELL_OF_SHARDS
+    return client.whole_keyspace or command.scope != "data" or command.name.encode() in key_positions()
 
 
 def _inner_command(resolved: ResolvedCommand) -> Command:

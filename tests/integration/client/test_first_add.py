@@ -130,3 +130,39 @@ def test_so_does_a_script_in_a_watched_transaction(make_sharded, monkeypatch, is
         if not is_watching:
             add()
         assert (client.transaction(count, "b"), sharded.owner("b")) == ([1, 21], 0)
+
+
+def test_transactions_with_commands_for_any_key_are_whole_after_an_unnoticed_add(make_sharded, monkeypatch):
+    monkeypatch.setattr("raftkv.client.nodes.LEADER_CHECK_S", 3600)
+    sharded = make_sharded(1, spares=1, fsync="no")
+    add = cache(lambda: sharded.add(1))
+
+    def sort(transaction):
+        add()
+        return transaction.multi().incr("b").add("SORT", "{b}ids", "GET", "key:*").execute()
+
+    with ExitStack() as stack:
+        sorter, counter, flusher = (stack.enter_context(RaftKV(sharded[0].addresses, deadline_s=60)) for _ in range(3))
+        counter.mset({f"key:{number}": 1 for number in range(20)})
+        flusher.rpush("{b}ids", *range(20))
+        assert sorter.transaction(sort, "b") == [1, [b"1"] * 20]
+        assert counter.pipeline(transaction=True).incr("b").dbsize().execute() == [2, 22]
+        flusher.pipeline(transaction=True).flushdb().set("b", 1).execute()
+        assert counter.keys() == [b"b"]
+
+
+def test_clients_that_miss_the_last_removal_and_the_next_add(make_sharded, monkeypatch):
+    monkeypatch.setattr("raftkv.client.nodes.LEADER_CHECK_S", 3600)
+    monkeypatch.setattr("raftkv.client.topology.REFRESH_S", 0)
+    sharded = make_sharded(2, spares=1, fsync="no", session_ttl_s=2)
+    sharded._change(("PLACE", 1, "PREFIX", "placed:"), True)
+    with RaftKV(sharded[0].addresses) as client, sharded.connect(0) as node:
+        client.mset({f"key:{number}": 1 for number in range(20)})
+        client.get("placed:1")
+        sharded.remove(1)
+        wait_until(lambda: node.call("EXISTS", "a", "b") == 0, "the cluster is unsharded", 60)
+        assert client.mset({"placed:1": 1, "b": 1})
+        client._policy.topology.doubt(client._policy.topology.first)
+        assert (client.get("b"), client._policy.topology.is_unsharded_again) == (b"1", True)
+        sharded.add(2)
+        assert client.eval(DBSIZE, 0) == 22
