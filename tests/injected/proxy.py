@@ -12,10 +12,12 @@ from pathlib import Path
 
 from chaos.patches import inject
 from raftkv.commands import blocking
+from raftkv.errors import BusyError
 from raftkv.server.client_state import SharedBatch
 from raftkv.server.connections.reply_writer import ReplyWriter
 from raftkv.server.proxy import BlockedAcrossSlots, BlockedCommand, congestion, sessions
 from raftkv.server.proxy.receiver import UpstreamReceiver
+from raftkv.server.proxy.router import Router
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.server.shards.transactions import turns
 from raftkv.server.shards.transactions.probes import Prober
@@ -187,3 +189,14 @@ def never_time_turns_out():
     """Make turns in the lock queue independent of the machine's speed."""
     inject(turns, "WAIT_S", 60.0)
     inject(turns, "TURN_S", 60.0)
+
+
+def fail_the_first_count_of_subscribers():
+    call, numbers = Router.call, count()
+
+    async def failing(self, sender, argv, slot, *, writes):
+        if argv[0] == b"PUBSUB" and not next(numbers):
+            raise BusyError("injected")
+        return await call(self, sender, argv, slot, writes=writes)
+
+    inject(Router, "call", failing)

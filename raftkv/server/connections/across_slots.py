@@ -27,7 +27,7 @@ from raftkv.server.connections.admission import take_transaction
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.keys import slots_in
-from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
+from raftkv.server.connections.transactions import check_repeatable, merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Pop, Transaction, Watch
 
 _LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
@@ -130,8 +130,8 @@ def exec_across_slots(
             f"{DISCARDED}SELECT cannot switch to an eventual database in a transaction", code="EXECABORT"
         )
     is_logged = [item.command.scope == "data" or item.command.name in _LOGGED for item in queue]
-    if not all(is_logged) and (session is not None or once is not None):
-        raise CommandError("a transaction that may be retried can hold data commands only")
+    if session is not None:
+        check_repeatable(queue, is_logged)
     commands, database = [item.authorized for item in compress(queue, is_logged)], client.db
     monitors, sent = node.account.monitors, [item.argv for item in queue]
     if monitors.clients:

@@ -32,6 +32,8 @@ from raftkv.server.context import ServerContext
 from raftkv.versions import LOGGED_PUBLISH
 
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
+_WITHOUT_EFFECT: Final = frozenset({"UNWATCH", "PING", "ECHO", "TIME"})
+"""The server commands that span shards, such as WAIT and PUBSUB, have none either."""
 _OBJECTS_BYTES_MAX: Final = 256
 """Larger replies of server commands are encoded at once, since they take several times as much memory as objects."""
 
@@ -68,18 +70,16 @@ def _read_atomically(connection: Connection, commands: list[Argv], done: Applied
     SlotFollower(connection, start, done, commands).run()
 
 
-def exec_(
-    connection: Connection,
-    resolved: ResolvedCommand,
-    run: SessionRequest | None = None,
-    *,
-    is_relayed: bool = False,
-) -> Reply:
-    """Run the queued commands as one log entry, or as one read if none of them writes.
+def check_repeatable(queue: list[ResolvedCommand], replicated: list[bool]) -> None:
+    """Refuse a session's transaction if a retry would repeat the effect of a command that is not in its log entry."""
+    for item, is_replicated in zip(queue, replicated, strict=True):
+        name, routing = item.command.full_name, item.command.routing
+        if not (is_replicated or name in _WITHOUT_EFFECT or (routing is not None and routing.spans_shards)):
+            raise CommandError(f"a session's transaction cannot hold {name}; nothing was done. Send it on its own")
 
-    A session request may hold server commands only if it ``is_relayed`` by the proxy, which lets through none that is
-    harmful to repeat.
-    """
+
+def exec_(connection: Connection, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
+    """Run the queued commands as one log entry, or as one read if none of them writes."""
     client = connection.client
     if client.transaction is None:
         return check_exec(connection.context, resolved.argv)
@@ -104,14 +104,14 @@ def exec_(
         and len(slots_in((item.argv for item in queue), connection.slot_of)) > 1
     ):
         raise CrossSlotError
-    publishes = (run is None or is_relayed) and _publishes_in_the_log(connection, commands)
+    publishes = _publishes_in_the_log(connection, commands)
     replicated = [
         command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
         for command in commands
     ]
     data = [item.authorized for item in compress(queue, replicated)]
-    if run is not None and len(data) < len(queue) and not is_relayed:
-        raise CommandError("a session's transaction may hold data commands only")
+    if run is not None:
+        check_repeatable(queue, replicated)
 
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:
@@ -122,7 +122,7 @@ def exec_(
             connection.cached_reads.renew()
         if run is not None:
             result = run_reply(connection, result)
-            if is_relayed and any(command.scope != "data" for command in commands):
+            if any(command.scope != "data" for command in commands):
                 result = _merge_stored(connection, queue, replicated, result)
         elif result is not NIL_ARRAY:
             result = merge_replies(connection, queue, replicated, iter(result))

@@ -7,7 +7,6 @@ EVALSHA may need them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from raftkv.errors import RaftKVError
 from raftkv.fast import split_replies
@@ -15,6 +14,7 @@ from raftkv.machine.results import REPLY_TOO_LARGE
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import payload_bytes
 from raftkv.server.client_state import Client, ResolvedCommand
+from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import Connection, authorize
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.info import has_keyspace, with_all_keys
@@ -41,7 +41,11 @@ async def exec_with_rest(router: Router, connection: Connection, sender: Sender,
     client.transaction = rest = [item for at, item in enumerate(queue) if at not in beside]
     if not client.eventual:
         await router.scripts.share(item.argv for item in rest)
-    receivers = {} if client.eventual else await _count_receivers(router, sender, rest)
+    try:
+        receivers = {} if client.eventual else await _count_receivers(router, sender, rest)
+    except RaftKVError:
+        leave_transaction(client)
+        raise
     reply = await pending if isinstance(pending := start(), Awaitable) else pending
     if (beside or receivers) and isinstance(reply, Raw) and reply.startswith(b"*%d\r\n" % len(rest)):
         reply = [*map(Raw, split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(rest)) or ())]
@@ -59,11 +63,10 @@ async def _count_receivers(router: Router, sender: Sender, queue: list[ResolvedC
     """Return the reply to each SPUBLISH, by position. Only a channel's own shard knows its subscribers."""
     channels = {at: item.argv[1] for at, item in enumerate(queue) if item.command.name == "SPUBLISH"}
     counts: dict[bytes, int] = {}
-    with suppress(RaftKVError):  # the transaction needs the same shard, and reports its failure
-        for channel in dict.fromkeys(channels.values()):
-            own, argv = sender.but(unrestricted=True, proto=2), [b"PUBSUB", b"SHARDNUMSUB", channel]
-            _, counts[channel] = await router.call(own, argv, key_slot(channel), writes=False)
-    return {at: counts[channel] for at, channel in channels.items() if channel in counts}
+    for channel in dict.fromkeys(channels.values()):
+        own, argv = sender.but(unrestricted=True, proto=2), [b"PUBSUB", b"SHARDNUMSUB", channel]
+        _, counts[channel] = await router.call(own, argv, key_slot(channel), writes=False)
+    return {at: counts[channel] for at, channel in channels.items()}
 
 
 async def _run(router: Router, connection: Connection, sender: Sender, item: ResolvedCommand) -> Reply:

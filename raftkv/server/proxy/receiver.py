@@ -226,7 +226,7 @@ class UpstreamReceiver(Dispatcher):
                 b"+QUEUED\r\n" * len(admitted[1:]),
             )
             is_exec = last.command.name == "EXEC"
-            self._execute(last, partial(exec_, run=run, is_relayed=True) if is_exec else partial(exec_once, run=run))
+            self._execute(last, partial(exec_ if is_exec else exec_once, run=run))
         elif (timeout_ms := blocking_timeout_ms(client, first)) is not None:
             self._request, self._in_session = None, b""
             run_blocking(self.connection, first, timeout_ms, run)

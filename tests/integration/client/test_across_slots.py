@@ -6,16 +6,21 @@ import asyncio
 import io
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
+from chaos.shards import ShardedCluster
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.shell.repl import Options, Shell
 from raftkv.client import AsyncRaftKV, AuthError, CrossSlotError, RaftKV, ResponseError, WatchError
+from tests.injected.proxy import fail_the_first_count_of_subscribers
 from tests.integration.client.lost_replies import LOST, intercept
 from tests.integration.conftest import wait_for_version
 from tests.integration.releases import BEFORE_AUTOPILOT, SUPPORTS
+from tests.ports import free_ports
 from tests.repetition import each_once
 
 TRANSFER = "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])"
@@ -304,3 +309,34 @@ def test_a_watched_transaction_publishes_to_a_channel_of_another_shard(make_shar
             for words in ("MULTI",), ("SPUBLISH", channel, "more"), ("WAIT", 0, 0), ("INCR", key):
                 proxy.request(*words)
             assert proxy.request("EXEC") == [1, 0, 2]
+
+
+@pytest.mark.parametrize("other", [0, 1], ids=["one slot", "two shards"])
+def test_the_server_commands_of_a_transaction_do_not_depend_on_its_keys(client, keys, sharded, other):
+    channel = f"{{{keys[0]}}}{other}"
+
+    def transaction():
+        return client.pipeline(transaction=True).incr(keys[0]).strlen(keys[other])
+
+    with sharded.connect(0) as subscriber:
+        subscriber.request("SSUBSCRIBE", channel)
+        intercept(client, lambda exchange, perform: perform(exchange) and LOST)
+        assert transaction().add("SPUBLISH", channel, "news").add("ECHO", "hi").execute()[2:] == [1, "hi"]
+        client.spublish(channel, "end")
+        assert [subscriber.read()[-1] for _ in range(2)] == [b"news", b"end"]
+    with pytest.raises(ResponseError, match="cannot hold SLOWLOG RESET"):
+        transaction().add("SLOWLOG", "RESET").execute()
+    assert client.get(keys[0]) == "1"
+
+
+def test_a_transaction_does_not_run_until_its_receivers_are_counted(tmp_path):
+    with closing(ShardedCluster(tmp_path, ports=free_ports, fsync="no")) as sharded:
+        for _ in range(2):
+            sharded.prepare().patches[0] = Patch.of(fail_the_first_count_of_subscribers)
+        sharded.start(2)
+        with RaftKV(sharded.addresses) as client, sharded.connect(0) as first, sharded.connect(1) as second:
+            transaction = client.pipeline(transaction=True).incr("sent")
+            for shard, subscriber in enumerate((first, second)):
+                subscriber.request("SSUBSCRIBE", channel := sharded.key_in(shard))
+                transaction.add("SPUBLISH", channel, "news")
+            assert transaction.execute() == [1, 1, 1]
