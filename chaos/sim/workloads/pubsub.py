@@ -7,12 +7,10 @@ are checked for order, and for delivery once the faults have ended.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
@@ -181,6 +179,13 @@ class Listener(SequentialClient):
         subscription = Subscription(member, member.server, self.rng.choice(list(NAMES)))
         channels.subscriptions.append(subscription)
         channels.connections += 1
+        is_withheld = False
+
+        def withhold() -> Callable[[], None]:
+            nonlocal is_withheld
+            is_withheld = True
+            return partial(member.later, 0.0, self._confirmed, subscription)
+
         client = Client(
             id=channels.connections,
             address="",
@@ -189,12 +194,14 @@ class Listener(SequentialClient):
             close=lambda: None,
             write=subscription.receive,
             push=subscription.receive,
+            withhold_output=withhold,
             proto=3,
         )
-        reply = subscription.server.pubsub.subscribe(client, subscription.kind, [NAMES[subscription.kind]], wait=True)
-        task = _Task(member, reply, partial(self._confirmed, subscription))
+        subscription.server.pubsub.subscribe(client, subscription.kind, [NAMES[subscription.kind]], wait=True)
+        if not is_withheld:
+            self._confirmed(subscription)
         stay_s = self.rng.choice(LIFETIMES_S) * self.rng.expovariate(1.0)
-        self.world.scheduler.after(stay_s, self._leave, subscription, client, task)
+        self.world.scheduler.after(stay_s, self._leave, subscription, client)
         member.later(CONFIRM_TIMEOUT_S + DELIVERY_S, self._must_be_confirmed, subscription)
 
     def _confirmed(self, one: Subscription) -> None:
@@ -207,50 +214,10 @@ class Listener(SequentialClient):
                 "no answer", f"{self.name} has subscribed at {one.member.id}, and got no confirmation in time"
             )
 
-    def _leave(self, one: Subscription, client: Client, task: _Task) -> None:
+    def _leave(self, one: Subscription, client: Client) -> None:
         if self.world.draining:
             return
         self.channels.subscriptions.remove(one)
         if one.server.is_alive:
-            task.cancel()
             one.server.pubsub.forget(client)
         self.pause(0.02)
-
-
-class _Task:
-    """Runs a coroutine in virtual time, implementing just enough of an event loop for its futures."""
-
-    def __init__(self, member: SimMember, reply: object, done: Callable[[], None]) -> None:
-        self._member = member
-        self._done = done
-        self._work = reply if isinstance(reply, Coroutine) else None
-        if self._work is None:
-            done()
-        self._step()
-
-    def cancel(self) -> None:
-        work, self._work = self._work, None
-        if work is not None:
-            with suppress(asyncio.CancelledError):
-                work.throw(asyncio.CancelledError())
-
-    def _step(self, _future: object = None) -> None:
-        if self._work is None:
-            return
-        asyncio._set_running_loop(cast("asyncio.AbstractEventLoop", self))
-        try:
-            self._work.send(None).add_done_callback(self._step)
-        except StopIteration:
-            self._work = None
-            self._done()
-        finally:
-            asyncio._set_running_loop(None)
-
-    def create_future(self) -> asyncio.Future[None]:
-        return asyncio.Future()
-
-    def call_soon(self, work: Callable[..., None], *args: object, **_context: object) -> None:
-        self._member.later(0.0, work, *args)
-
-    def get_debug(self) -> bool:
-        return False

@@ -118,6 +118,8 @@ class Client:
     """(bytes in the query buffer, bytes in the output buffer)."""
     push: Callable[[bytes], None] = lambda _: None
     """Send a pub/sub message. A client that leaves too many unread is disconnected."""
+    withhold_output: Callable[[], Callable[[], None]] = lambda: lambda: None
+    """Keep back all further output until the result is called. Meanwhile the client can only change its subscriptions."""
     has_pending_replies: Callable[[], bool] = lambda: False
     """Return whether the client has a command that has not been replied to yet."""
     socket_state: ClientSocket = field(default_factory=ClientSocket)

@@ -5,7 +5,6 @@ Source: https://redis.io/docs/latest/commands/?group=pubsub (7.0).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -28,7 +27,7 @@ _pubsub_command = partial(command, group="pubsub", scope="server")
 def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str) -> None:
     keys = (1, -1, 1) if kind == SHARD else (0, 0, 0)  # cluster clients compute the slot from these
 
-    def subscribe(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
+    def subscribe(context: ServerContext, argv: Argv) -> Reply:
         return context.node.pubsub.subscribe(context.client, kind, argv[1:], wait=context.may_block)
 
     def unsubscribe(context: ServerContext, argv: Argv) -> Reply:

@@ -204,6 +204,7 @@ class Connection(asyncio.Protocol):
             close=self.close,
             write=self.output.write,
             push=self.output.push,
+            withhold_output=self._withhold_output,
             buffers=self._buffers,
             has_pending_replies=self.has_pending_replies,
             refresh_dispatch=self.refresh_dispatch,
@@ -473,9 +474,8 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------ states
     def has_pending_replies(self) -> bool:
         """Return whether the client has a command that has not been replied to yet."""
-        return bool(
-            self.state in (WAITING, SUSPENDED) or self.replies or self._backlog or self.client.socket_state.in_flight
-        )
+        in_flight = self.replies or self.output.withheld or self.client.socket_state.in_flight
+        return bool(self.state in (WAITING, SUSPENDED) or self._backlog or in_flight)
 
     def enter(self, state: ConnectionState) -> None:
         """Change the state, unless the connection has closed meanwhile."""
@@ -525,6 +525,18 @@ class Connection(asyncio.Protocol):
         if not self.reading:
             self._resume_reading()
         self._enable_batching()
+
+    def _withhold_output(self) -> Callable[[], None]:
+        part = self.output.withhold()
+
+        def release() -> None:
+            with contain("reply", self.close):
+                self.output.release(part)
+                self.select_paths()
+                if self.state is WAITING:
+                    asyncio.get_running_loop().call_soon(self.retry)
+
+        return release
 
     def _hold_replies(self, refusal: object) -> None:
         if self.replies.held is None and self.node.redirector.refused_slot(refusal) is not None:

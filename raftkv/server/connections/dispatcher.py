@@ -75,6 +75,7 @@ Special: TypeAlias = Callable[[Connection, ResolvedCommand], Reply]
 _NAME: Final = itemgetter(0)
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
 """Commands that are not queued inside MULTI."""
+_UNCONFIRMED_MAX: Final = 256
 _FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH", "ANALYZE", "SUGGEST-TTL"})
 """Server commands that must run on the shard that owns their slot."""
 _SPECIAL: Final[dict[str, Special]] = {
@@ -124,7 +125,7 @@ class Dispatcher:
         connection.fast_path = (
             allows_fast_path(node, client)
             and client.reply_on
-            and not (client.reply_skip or client.whole_keyspace or client.strict_scripts)
+            and not (client.reply_skip or client.whole_keyspace or client.strict_scripts or connection.output.withheld)
             and (tracking is None or (tracking.broadcast and not tracking.no_loop))
             and not (connection.redirects and self._routing.redirects)
         )
@@ -209,7 +210,9 @@ class Dispatcher:
                 self.connection.put_back(commands[at:])
                 return
             resolved = resolve(commands[at]) if at or first is None else first
-            if not isinstance(resolved, ResolvedCommand):
+            if self.connection.output.withheld and not self._may_follow_subscribe(commands[at]):
+                consumed = 0
+            elif not isinstance(resolved, ResolvedCommand):
                 consumed = self._reject(commands[at], None, resolved)
             elif not self.node.access.up_to_date and self._waits_for_acl(resolved):
                 consumed = 0
@@ -230,6 +233,10 @@ class Dispatcher:
                 self.connection.hold(commands[at:], None if at else raw, resolved)
                 return
             at += consumed
+
+    def _may_follow_subscribe(self, argv: Argv) -> bool:
+        """Return whether a command may start before the connection's subscriptions are confirmed."""
+        return argv[0].upper().endswith(b"SUBSCRIBE") and len(self.connection.output.withheld) < _UNCONFIRMED_MAX
 
     # ------------------------------------------------------------ admit
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from raftkv.machine.results import EncodedReplies
@@ -20,6 +21,14 @@ MAX_COALESCED_BYTES: Final = SOCKET_BYTES
 """Replies are coalesced up to this size, so that they count as leaving at once. Messages are flushed once they exceed it."""
 WRITE_BYTES: Final = 700
 """What uvloop allocates for each write that has to wait."""
+
+
+@dataclass(slots=True)
+class Withheld:
+    """Output that waits until it and all before it have been released."""
+
+    data: bytearray
+    is_released: bool = False
 
 
 class ReplyWriter:
@@ -40,6 +49,7 @@ class ReplyWriter:
         "node",
         "reply_limit",
         "transport",
+        "withheld",
     )
 
     transport: asyncio.Transport
@@ -59,6 +69,7 @@ class ReplyWriter:
         """The size that replies may have even if that setting is lower, because they are for several clients."""
         self.is_over_limit = False
         """Whether the connection was closed because its replies were too large."""
+        self.withheld: list[Withheld] = []
         self.coalesced: bytearray | None = None
         """Output being coalesced: slow-path replies, those to the transactions of one log entry, or this loop
         iteration's push messages and any output after them.
@@ -99,7 +110,7 @@ class ReplyWriter:
     def _flush_messages(self) -> None:
         self.flush()
         if not self.client.socket_state.drained and not self.transport.is_closing():
-            size = self.transport.get_write_buffer_size()
+            size = self.transport.get_write_buffer_size() + self._withheld_bytes()
             limit = self.node.settings.pubsub_output_buffer_limit
             if size > limit:
                 self._disconnect(
@@ -127,8 +138,31 @@ class ReplyWriter:
             if not self.transport.is_closing():
                 self._write_to_transport(data)
 
+    def withhold(self) -> Withheld:
+        """Keep back all further output until the result is passed to :meth:`release`."""
+        self.flush()
+        self.withheld.append(part := Withheld(bytearray()))
+        return part
+
+    def release(self, part: Withheld) -> None:
+        self.flush()
+        part.is_released = True
+        waiting, self.withheld = self.withheld, []
+        while waiting and waiting[0].is_released:
+            if (data := waiting.pop(0).data) and not self.transport.is_closing():
+                self._write_to_transport(bytes(data))
+        self.withheld = waiting
+
+    def _withheld_bytes(self) -> int:
+        return sum([len(part.data) for part in self.withheld]) if self.withheld else 0
+
     def _write_to_transport(self, data: bytes) -> None:
         socket_state = self.client.socket_state
+        if self.withheld:
+            self.withheld[-1].data += data
+            socket_state.drained = False
+            self._charge(0)
+            return
         if len(data) > SMALL_BYTES or self._writes:
             self._charge(len(data))  # before the write, because an aborted transport frees its buffer only later
             if self.client.is_relayed and not self.node.clients.memory.relayed_replies.admits(len(data)):
@@ -148,7 +182,7 @@ class ReplyWriter:
         unsent, writes = self.transport.get_write_buffer_size(), self._writes
         while writes and self._written - writes[0] >= unsent:
             self._written -= writes.popleft()
-        return max(self._written, unsent) + WRITE_BYTES * len(writes)
+        return max(self._written, unsent) + WRITE_BYTES * len(writes) + self._withheld_bytes()
 
     def evict(self) -> None:
         """Close the connection without sending what is buffered."""
@@ -169,6 +203,8 @@ class ReplyWriter:
         """Flush what is buffered, then close."""
         self.mark_closed()
         self.flush()
+        for part in [*self.withheld]:
+            self.release(part)
         self.node.batch_reader.remove(self.client.socket_state)  # stop reading now, even if flushing takes long
         self.transport.close()
 

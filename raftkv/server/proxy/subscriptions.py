@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 
@@ -120,8 +120,7 @@ class RemoteSubscriptions:
         with self.expecting([(_KINDS[resolved.command.name], name) for name in resolved.argv[1:]]):
             await asyncio.wait([self._router.spawn(on_others())], timeout=wait_s)
             authorize(connection.node, self._client, resolved)  # its permissions may have changed
-            reply = connection.context.run(resolved.command, resolved.argv)
-            return await reply if isinstance(reply, Awaitable) else reply
+            return connection.context.run(resolved.command, resolved.argv)
 
     # ------------------------------------------------------------ feeds
     @contextmanager

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
@@ -52,8 +51,8 @@ class PubSub(Component):
         self._proxies: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
         """The connections on which other shards' proxies collect keyspace notifications. Their clients count there."""
         self._other_shards: list[PeerSubscriptions] = []
-        self._unconfirmed: Counter[tuple[SubscriptionType, bytes]] = Counter()
-        """Subscriptions that are waiting for acknowledgement. Counts sent to peers in the meantime include them."""
+        self._unconfirmed = 0
+        """The number of announcements that other nodes have yet to acknowledge."""
         self.entry_messages: list[tuple[SubscriptionType, bytes, bytes, bool]] = []
         """The messages of the entry being applied, each with whether it is for the other shards too. If the entry
         fails, they are dropped: it will be applied again, or aborted.
@@ -93,10 +92,9 @@ class PubSub(Component):
         events.apply_failed.subscribe(lambda _error: self.entry_messages.clear())
 
     # ------------------------------------------------------------ subscriptions
-    def subscribe(
-        self, client: Client, kind: SubscriptionType, names: list[bytes], *, wait: bool
-    ) -> Reply | Awaitable[Reply]:
-        """Subscribe and return the confirmations. With ``wait``, confirm only after the peers have acknowledged.
+    def subscribe(self, client: Client, kind: SubscriptionType, names: list[bytes], *, wait: bool) -> Reply:
+        """Subscribe and return the confirmations. With ``wait``, the client gets them after the other nodes have
+        acknowledged. It is subscribed at once all the same, because libraries publish without reading them.
 
         Raises CommandError for a long pattern or a lack of memory, before any of the names is registered or announced.
         """
@@ -112,37 +110,11 @@ class PubSub(Component):
         if kind == PATTERN:
             for name in names:
                 compile_glob(name)
-        table = self._table(client, kind)
-        if wait and table is self._subscribers and any(name not in table.by_type[kind] for name in names):
-            return self._subscribe(client, kind, names)
-        return self._subscribed(client, kind, names)
-
-    async def _subscribe(self, client: Client, kind: SubscriptionType, names: list[bytes]) -> Reply:
-        acks = {nodes: asyncio.Event() for nodes in self._informed(kind)}
-        wanted = Counter({(kind, name): 1 for name in names if name not in client.subscribed(kind)})
-        self._unconfirmed += wanted
-        self._subscription_bytes += (size := _size_of(kind, names))
-        for nodes, acked in acks.items():
-            nodes.announce(self._counts(wanted), acked.set)
-        try:
-            for acked in acks.values():
-                await acked.wait()
-        except asyncio.CancelledError:  # the client is gone
-            self._unconfirmed -= wanted
-            self._announce(kind, names)
-            raise
-        finally:
-            self._subscription_bytes -= size
-        self._unconfirmed -= wanted
-        if kind == SHARD and not all(map(self.serves, names)):  # the slot has left during the wait
-            self.peers.call_later(0, self.drop_foreign_channels)
-        return self._subscribed(client, kind, names)
-
-    def _subscribed(self, client: Client, kind: SubscriptionType, names: list[bytes]) -> Reply:
         if client.subscriptions is None:
             client.subscriptions = tuple({} for _ in KINDS)
             client.on_close(self, self.forget, on_reset=True)
         own, table = client.subscriptions[kind], self._table(client, kind)
+        may_be_unknown = self._unconfirmed or any(name not in table.by_type[kind] for name in names)
         changed, replies = [], []
         for name in names:
             if name not in own:
@@ -153,8 +125,18 @@ class PubSub(Component):
                 changed.append(name)
             replies.append(_confirmation(client, _VERBS[kind], kind, name))
         self._subscription_bytes += _size_of(kind, changed)
-        self._announce(kind, changed)
+        if wait and may_be_unknown and table is self._subscribers:
+            for nodes in self._informed(kind):
+                self._unconfirmed += 1
+                counts = self._counts((kind, name) for name in changed)
+                nodes.announce(counts, partial(self._confirm, client.withhold_output()))
+        else:
+            self._announce(kind, changed)
         return Raw(b"".join(replies))
+
+    def _confirm(self, release: Callable[[], None]) -> None:
+        self._unconfirmed -= 1
+        release()
 
     def unsubscribe(self, client: Client, kind: SubscriptionType, names: Iterable[bytes]) -> Reply:
         """Unsubscribe from ``names``, or from everything if there are none, and return the confirmations."""
@@ -209,12 +191,10 @@ class PubSub(Component):
             nodes.announce(self._counts((kind, name) for name in names))
 
     def _local_counts(self) -> list[tuple[int, bytes, int]]:
-        return self._counts(
-            [*((kind, name) for kind in KINDS for name in self._subscribers.by_type[kind]), *self._unconfirmed]
-        )
+        return self._counts((kind, name) for kind in KINDS for name in self._subscribers.by_type[kind])
 
     def _counts(self, names: Iterable[tuple[SubscriptionType, bytes]]) -> list[tuple[int, bytes, int]]:
-        return [(int(kind), name, self._count(kind, name) + self._unconfirmed[kind, name]) for kind, name in names]
+        return [(int(kind), name, self._count(kind, name)) for kind, name in names]
 
     def _count(self, kind: SubscriptionType, name: bytes) -> int:
         return len(self._subscribers.by_type[kind].get(name, ()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from chaos.cluster import wait_until
 from raftkv.client import RaftKV
+from tests.integration.wire import resp
 
 
 def wait_for_count(connection, channel, count):
@@ -53,3 +54,24 @@ def test_the_counts_follow_failures_and_restarts(make_sharded):
             wait_for_count(publisher, "news", 1)
             sharded[1].kill(0)
             wait_for_count(publisher, "news", 0)
+
+
+def test_a_subscription_gets_its_nodes_messages_before_it_is_confirmed(make_sharded):
+    """Django Channels subscribes and publishes without reading the confirmations."""
+    sharded = make_sharded(2, proxy=True, fsync="no")
+    with sharded.connect_proxy() as subscriber, sharded.connect_proxy() as publisher:
+        subscriber.request("SUBSCRIBE", "a")
+        sharded[1].pause(0)
+        subscriber.send(resp("SUBSCRIBE", "b") + resp("SUBSCRIBE", "c") + resp("PING"))
+        publisher.request("PING")  # the node has now read the other connection too
+        assert publisher.request("PUBLISH", "c", "early") == 1
+        sharded[1].resume(0)
+        assert [subscriber.read() for _ in range(2)] == [[b"subscribe", b"b", 2], [b"subscribe", b"c", 3]]
+        assert sorted(subscriber.read() for _ in range(2)) == [[b"message", b"c", b"early"], [b"pong", b""]]
+
+
+def test_a_long_pipeline_of_subscriptions_is_confirmed_in_order(proxy, other):
+    names = [b"many:%d" % number for number in range(1000)]
+    other.send(b"".join(resp("SUBSCRIBE", name) for name in names))
+    assert [other.read()[1] for _ in names] == names
+    assert proxy.request("PUBLISH", names[-1], "x") == 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from collections import deque
 from itertools import count
@@ -115,6 +114,13 @@ class Listener:
     def listen(self, kind, *names):
         return self.node.pubsub.subscribe(self.client, kind, list(names), wait=False)
 
+    def subscribe(self, name):
+        """Return a list that is empty once the subscription is confirmed."""
+        unconfirmed = []
+        self.client.withhold_output = lambda: unconfirmed.append(name) or unconfirmed.pop
+        self.node.pubsub.subscribe(self.client, CHANNEL, [name], wait=True)
+        return unconfirmed
+
 
 def test_all_subscribers_receive_a_message_and_are_counted():
     net = Net("a", "b", "c")
@@ -135,35 +141,24 @@ def test_a_subscription_is_confirmed_when_peers_acknowledge_or_time_out():
     net = Net("a", "b", "c")
     listener = net.nodes["a"].connect()
 
-    async def confirmed_after(patience_s):
-        pending = asyncio.ensure_future(
-            net.nodes["a"].pubsub.subscribe(listener.client, CHANNEL, [b"%d" % len(net.silent)], wait=True)
-        )
-        await asyncio.sleep(0)
-        assert not pending.done()
+    def confirmed_after(patience_s):
+        first, second = (one.subscribe(b"%d" % len(net.silent)) for one in (listener, net.nodes["a"].connect()))
+        assert first
+        assert second
         net.settle(patience_s)
-        await asyncio.sleep(0)
-        return pending.done()
+        assert first == second
+        return not first
 
-    async def check():
-        assert await confirmed_after(0)
-        net.silent = {"c"}
-        assert not await confirmed_after(ACK_TIMEOUT_S / 2)
-
-    asyncio.run(check())
+    assert confirmed_after(0)
+    net.silent = {"c"}
+    assert not confirmed_after(ACK_TIMEOUT_S / 2)
 
 
 def test_a_client_that_leaves_before_confirmation_is_removed_everywhere():
     net = Net("a", "b")
     listener = net.nodes["a"].connect()
-
-    async def check():
-        pending = asyncio.ensure_future(net.nodes["a"].pubsub.subscribe(listener.client, CHANNEL, [b"news"], wait=True))
-        await asyncio.sleep(0)
-        pending.cancel()
-        await asyncio.wait([pending])
-
-    asyncio.run(check())
+    assert listener.subscribe(b"news")
+    net.nodes["a"].pubsub.forget(listener.client)
     net.settle()
     assert net.nodes["b"].pubsub.publish(CHANNEL, b"news", b"1") == 0
 
@@ -214,25 +209,21 @@ def test_after_any_faults_all_nodes_know_the_subscribers(steps, kind, channel):
 
 @pytest.mark.parametrize("meanwhile", ["a new link", "another one leaves"])
 def test_an_unconfirmed_subscription_is_not_retracted(meanwhile):
-    async def play():
-        net = Net("a", "b", "c")
-        net.silent.add("c")
-        node = net.nodes["a"]
-        one, other = node.connect(), node.connect()
-        confirmed = asyncio.ensure_future(node.pubsub.subscribe(one.client, CHANNEL, [b"c"], wait=True))
-        await asyncio.sleep(0)
-        if meanwhile == "a new link":
-            net.set_link("a", "b", False)
-            net.set_link("a", "b", True)
-        else:
-            other.listen(CHANNEL, b"c")
-            node.pubsub.forget(other.client)
-        net.silent.clear()
-        net.settle()
-        await confirmed
-        assert net.nodes["b"].pubsub.publish(CHANNEL, b"c", b"1") == 1
-
-    asyncio.run(play())
+    net = Net("a", "b", "c")
+    net.silent.add("c")
+    node = net.nodes["a"]
+    one, other = node.connect(), node.connect()
+    unconfirmed = one.subscribe(b"c")
+    if meanwhile == "a new link":
+        net.set_link("a", "b", False)
+        net.set_link("a", "b", True)
+    else:
+        other.listen(CHANNEL, b"c")
+        node.pubsub.forget(other.client)
+    net.silent.clear()
+    net.settle()
+    assert not unconfirmed
+    assert net.nodes["b"].pubsub.publish(CHANNEL, b"c", b"1") == 1
 
 
 def test_order_is_kept():
