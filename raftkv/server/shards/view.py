@@ -62,6 +62,7 @@ class ClusterView:
         self._range_changes: deque[tuple[int, SlotRange]] = deque()
         self._shards: dict[int, Shard] = {}
         self._targets: dict[int, list[TunnelTarget]] = {}
+        self._live: list[ShardView] | None = None
 
     # ------------------------------------------------------------ queries
     @property
@@ -141,7 +142,9 @@ class ClusterView:
 
     def shards(self) -> list[ShardView]:
         """Return the shards that are not retired, by number."""
-        return [shard for shard in map(self.shard, self._shards) if shard is not None and shard.state != "retired"]
+        if self._live is None:
+            self._live = [item for item in map(self.shard, self._shards) if item and item.state != "retired"]
+        return [*self._live]
 
     def members(self, number: int) -> list[MemberView]:
         """Return a shard's members in the order in which to try them: the leader first, the unreachable last."""
@@ -246,6 +249,7 @@ class ClusterView:
     def _advance(self) -> int:
         self._serial += 1
         self._targets.clear()
+        self._live = None
         self.changed.notify()
         return self._serial
 
