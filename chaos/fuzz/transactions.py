@@ -67,7 +67,8 @@ def _decision(order: orders.Prepare, requests: list[Group], rng: Random, *, is_p
     name = bytes([rng.randrange(8)]) * DIGEST_BYTES
     once = Once(name, name, 1000, 1 << 20, key_slot(b"{a}")) if session is None and rng.random() < 0.3 else None
     fields = order.id, order.finished_below, order.part, order.proto, (1,), b"", is_prepared, order.at_ms
-    return orders.Decide(*fields, order.revision, session, once)
+    delegation = orders.Delegation(replace(order.id, origin=name, sequence=rng.randrange(4)), rng.randrange(2), 1)
+    return orders.Decide(*fields, order.revision, session, once, (delegation,) if rng.random() < 0.2 else ())
 
 
 def _group(order: TransactionOrder, rng: Random) -> Group:

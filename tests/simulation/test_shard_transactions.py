@@ -43,6 +43,7 @@ IN_CI = {
     ("large value", "snapshot"),
     ("group", "kill decider"),
     ("group", "audit"),
+    ("group", "late"),
     ("group", "move participant"),
     ("reads without locks", "sweep"),
     ("reads without locks", "rival"),
@@ -50,7 +51,7 @@ IN_CI = {
     ("reads without locks", "kill participant"),
     ("reads at an expiry", "delete"),
 }
-REPLICATED = ("two shards", "two rounds", "session")
+REPLICATED = ("two shards", "two rounds", "session", "group")
 """The kinds that the soak also runs on shards of three nodes. In CI, ``test_shards.py`` runs transactions on those."""
 BUGS = {
     "lock-read": ("two shards", "read", "not serializable"),
@@ -79,6 +80,9 @@ BUGS = {
     "retry-reply": ("session", "late", "not serializable"),
     "retry-error": ("session with watch", "late", "not serializable"),
     "group-order": ("group", "read", "reply"),
+    "delegation-late": ("group", "late", "not serializable"),
+    "delegation-resolve": ("group", "late", "not serializable"),
+    "delegation-reply": ("group", "late", "not serializable"),
     "read-changed": ("reads without locks", "sweep", "not serializable"),
     "read-locked": ("group", "audit", "not serializable"),
     "read-expired": ("reads at an expiry", "delete", "not serializable"),

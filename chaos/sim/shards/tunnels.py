@@ -23,7 +23,7 @@ from chaos.sim.profiles import Profile
 from raftkv.consensus.transport.tunnels import CONNECTION_REFUSED, TunnelTarget
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.shards.transaction_orders import Decide
-from raftkv.server.shards import SUBMIT, optimistic_reads
+from raftkv.server.shards import SUBMIT, delegation, optimistic_reads
 
 LOSS: Final = (0.0, 0.0, 0.005, 0.02)
 DUPLICATES: Final = (0.1, 0.5)
@@ -33,6 +33,8 @@ delays leave time for fewer moves.
 """
 DELAYS_S: Final = (0.02, 0.3, 1.0, 3.0)
 """The limits of a delay. One is picked per message."""
+_STEPS: Final = {optimistic_reads.READ.name: "Read", delegation.DELEGATE.name: "Delegate"}
+_SENT_ONCE: Final = frozenset({Decide.__name__, "Delegate"})
 
 
 class TunnelEnd(Node, Protocol):
@@ -56,9 +58,9 @@ def _ignore_step(_member: Node, _event: str, /, *, can_wait: bool) -> float:  # 
 
 
 def _order_in(request: bytes) -> str:
-    """Return the name of the order about a transaction, or the read, that a request carries, if any."""
+    """Return the name of the order about a transaction, or of another step, that a request carries, if any."""
     method, _, body, *_ = msgspec.msgpack.decode(request)
-    return body[0][0] if method == SUBMIT.name else "Read" if method == optimistic_reads.READ.name else ""
+    return body[0][0] if method == SUBMIT.name else _STEPS.get(method, "")
 
 
 class Tunnels:
@@ -135,5 +137,5 @@ class Tunnels:
         if not self.reaches(source, target):
             return
         held_s = self.on_step(source, f"sends {step}", can_wait=True) if step else 0.0
-        for delay_s in self.delays_s()[: 1 if step == Decide.__name__ else None]:
+        for delay_s in self.delays_s()[: 1 if step in _SENT_ONCE else None]:
             target.later(held_s + delay_s, arrive)

@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 
 from raftkv.commands.effects import Cause
 from raftkv.errors import CommandError
+from raftkv.fast import split_replies
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
 from raftkv.machine.blocked_clients import DECIDES
 from raftkv.machine.components import control_group
@@ -83,6 +84,14 @@ class Once(Struct, frozen=True, array_like=True):
     slot: Slot
 
 
+class Delegation(Struct, frozen=True, array_like=True):
+    """Consecutive commands of a transaction that belong to another node, which knows them only by ``id``."""
+
+    id: TransactionId
+    finished_below: Natural
+    count: Natural
+
+
 class Decision(Struct, frozen=True, array_like=True):
     """A committed transaction, with all that any node needs in order to finish it."""
 
@@ -98,6 +107,16 @@ class Decision(Struct, frozen=True, array_like=True):
     index: Natural
     replies: list[bytes]
     """Those of the decider's part."""
+    delegations: tuple[Delegation, ...] = ()
+    """They need cluster version 11."""
+
+    def delegated_replies(self, reply: bytes) -> dict[TransactionId, bytes]:
+        """Divide the reply to the whole transaction. An error goes to all."""
+        counts = [item.count for item in self.delegations]
+        head, _, items = reply.partition(b"\r\n")
+        if head != b"*%d" % sum(counts) or (found := split_replies(items, counts)) is None:
+            return {item.id: reply for item in self.delegations}
+        return {item.id: b"*%d\r\n%b" % (item.count, own) for item, own in zip(self.delegations, found, strict=True)}
 
 
 class _Order(Struct, frozen=True, tag=True, array_like=True):
@@ -143,6 +162,7 @@ class Decide(_Order, frozen=True):
     revision: Natural = 0
     session: SessionRequest | None = None
     once: Once | None = None
+    delegations: tuple[Delegation, ...] = ()
 
 
 class Commit(_Order, frozen=True):
@@ -204,6 +224,7 @@ class Outcome(Struct, frozen=True, array_like=True):
     forgotten  The attempt is too old or finished, so its outcome is unknown here. ``time_ms`` is the shard's.
     repeated   Another attempt at the same request has committed: that of ``decision``, or else with the
                client's reply as the only one of ``replies``. ``index`` is the entry that decided it.
+               For the ID of a delegation, ``decision`` is the unconfirmed one that lists it.
     changed    A watched key has changed.
     locked     Another transaction holds a lock, or ``slot`` is moving.
     full       Other transactions have reserved the free memory.

@@ -248,6 +248,8 @@ class TransactionState:
     def _ending_of(self, context: Context, transaction: TransactionId) -> Outcome | None:
         if (decision := self.decisions.get(transaction)) is not None:
             return Outcome("committed", decision.replies, context.now_ms, decision.index)
+        if (decision := self._by_request.get(transaction)) is not None:
+            return Outcome("repeated", index=decision.index, decision=decision)
         return None if transaction in self.prepared else self.outcomes.find(transaction, context.now_ms)
 
     def _prepare(self, context: Context, order: orders.Prepare, allowance: int) -> Outcome:
@@ -316,6 +318,8 @@ class TransactionState:
         is_lookup = once is not None and not (order.others or order.part.commands)
         if refusal is None and (is_lookup or order.is_prepared != (order.id in self.prepared)):
             refusal = Outcome("aborted")
+        if not self._are_open(context, order.delegations):
+            refusal = Outcome("aborted")
         if (refusal := refusal or self._admit(context, order, claim, time_ms)) is not None:
             self._abort(context, order.id)
             return refusal
@@ -327,12 +331,19 @@ class TransactionState:
         for shard in order.others:
             self.decided[shard] += 1
             _add_to_sum(context, self.decided_sums, shard, order.id)
-        if order.others or order.session or once:
+        if order.others or order.session or once or order.delegations:
             slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
-            self._keep(
-                Decision(order.id, order.others, order.layout, order.session, once, slots, context.index, replies)
-            )
+            request = order.layout, order.session, once
+            self._keep(Decision(order.id, order.others, *request, slots, context.index, replies, order.delegations))
         return Outcome("committed", replies, context.now_ms, context.index)
+
+    def _are_open(self, context: Context, delegations: Sequence[orders.Delegation]) -> bool:
+        """Return False if one has ended, because its node may then have run the commands by itself."""
+        for item in delegations:
+            self.outcomes.acknowledge(item.id, item.finished_below, context.now_ms)
+            if self._ending_of(context, item.id) is not None:
+                return False
+        return True
 
     def _earlier_attempt(self, context: Context, order: orders.Decide) -> Outcome | None:
         """Look for another attempt at the client's request. Raises CommandError."""
@@ -383,6 +394,9 @@ class TransactionState:
                 continue
             self._large_decisions.pop((transaction.origin, transaction.sequence), None)
             self._by_request.pop(_request_of(decision), None)
+            for name, own in decision.delegated_replies(reply).items() if decision.delegations else ():
+                self._by_request.pop(name, None)
+                self.outcomes.record(name, [own], now_ms)
             if decision.session is not None:
                 host.sessions.store_late_reply(decision.session, (reply, reply), now_ms)
                 host.sessions.mark_sent(decision.session.session, decision.session.sequence)
@@ -411,7 +425,7 @@ class TransactionState:
         if keyspace.slot_states is None:  # the order was sent before Unshard
             if isinstance(order, orders.Prepare):
                 return Outcome("locked")
-            if order.session or order.once:  # a retry would no longer look for the decision
+            if order.session or order.once or order.delegations:  # a retry would no longer look for the decision
                 raise CommandError(
                     "the cluster has just become unsharded; nothing was done, try again", code="TRYAGAIN"
                 )
@@ -651,6 +665,8 @@ class TransactionState:
             self._large_decisions[decision.id.origin, decision.id.sequence] = size
         if (request := _request_of(decision)) is not None:
             self._by_request[request] = decision
+        for item in decision.delegations:
+            self._by_request[item.id] = decision
 
     def _notify(self) -> None:
         for listener in self.listeners:
@@ -691,7 +707,10 @@ class TransactionState:
         counts = dict(self.decided), dict(self.committed), *self._sums
         trials, staged = [*self.trials.values()], self.staged.all
         rest = (trials, staged) if staged else (trials,) if trials else ()
-        state = [*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts, *rest
+        decisions = [
+            item if item.delegations else msgspec.structs.astuple(item)[:-1] for item in self.decisions.values()
+        ]
+        state = [*self.prepared.values()], decisions, self.outcomes.by_origin, *counts, *rest
         return encode_msgpack(state) if any(state) else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:

@@ -19,7 +19,9 @@ from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.pipelines import Scatter, by_shard
 from raftkv.server.proxy.refusals import refusal_of
 from raftkv.server.proxy.router import Router
+from raftkv.server.shards import WORDS_PER_KEY
 from raftkv.server.telemetry import contain
+from raftkv.util.callbacks import ignore
 
 LANES_MAX: Final = 1024
 SHARED_NAME: Final = "proxy"
@@ -174,8 +176,12 @@ class ShardPaths:
         self.is_used = True
         if isinstance(request, SharedBatch) and request.is_shared:  # none of its clients has anything else in flight
             lane = self._lanes.get(self.sender.user, self.consistency, request.database, request.proto)
+            may_be_grouped = all(name.upper() in WORDS_PER_KEY for name in request.counts or (b"",))
             for shard, batch in by_shard(self._router, request):
-                lane.queues[shard, writes].add(batch)
+                if shard is None and may_be_grouped and batch is request:  # groups have their own queues
+                    self.send_shared(batch, ignore)
+                else:
+                    lane.queues[shard, writes].add(batch)
             return
         self._queue.append(self._prepare(request, self.sender, self._start_next, writes=writes))
         if len(self._queue) == 1:

@@ -36,7 +36,7 @@ from raftkv.server.shards.rpc import is_unsupported
 from raftkv.server.shards.service import Shards, ShardService
 from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
-from raftkv.server.shards.transactions import groups, optimistic_reads, reads
+from raftkv.server.shards.transactions import delegation, groups, optimistic_reads, reads
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.messages import SUBMIT
@@ -88,6 +88,7 @@ __all__ = [
     "TransactionCoordinator",
     "Unplace",
     "Watch",
+    "delegation",
     "gather",
     "groups",
     "is_unsupported",

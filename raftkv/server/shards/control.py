@@ -35,6 +35,7 @@ from raftkv.server.shards.status import cluster_status
 from raftkv.server.shards.tasks import Done, Steps, Task
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.delegation import DELEGATE, Delegator
 from raftkv.server.shards.transactions.groups import Groups
 from raftkv.server.shards.transactions.loss_check import LossCheck
 from raftkv.server.shards.transactions.optimistic_reads import OptimisticReader, ReadValidator
@@ -72,7 +73,9 @@ class ShardControl:
         self.participant = Participant(replica, rpc, self.recovery.is_in_doubt)
         self.turns = Turns(replica, rpc, self.participant.queue)
         self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
-        self.groups = Groups(replica, view, self.transactions, OptimisticReader(replica, view, rpc))
+        delegator = Delegator(replica, rpc, self.transactions, completion)
+        self.groups = Groups(replica, view, self.transactions, OptimisticReader(replica, view, rpc), delegator)
+        rpc.register(DELEGATE, self.groups.submit_delegated)
         self.read_validator = ReadValidator(replica, rpc, self.participant)
         self.waiters = Waiters(replica, view, rpc)
         self.readiness = Readiness(replica, rpc)

@@ -24,7 +24,15 @@ from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, Tr
 from raftkv.machine.shards.transactions import TransactionState
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
-from raftkv.server.shards import Completion, Recovery, TransactionCoordinator, groups, optimistic_reads, reads
+from raftkv.server.shards import (
+    Completion,
+    Recovery,
+    TransactionCoordinator,
+    delegation,
+    groups,
+    optimistic_reads,
+    reads,
+)
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import LOCKED, OWNED
 from raftkv.util.callbacks import ignore
@@ -160,6 +168,15 @@ def _joined_backwards(members: list[Any]) -> tuple[bytes, int]:
     return _joined(members[::-1])
 
 
+def _always(*_args: object) -> bool:
+    return True
+
+
+def _confirm_without_delegations(self: TransactionState, context: Context, order: orders.Confirm) -> Outcome:
+    with mock.patch.object(Outcomes, "record", ignore):
+        return _confirm(self, context, order)
+
+
 def _none(*_args: object) -> list[int]:
     return []
 
@@ -251,6 +268,17 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
     ),
     "group-order": GuardSwitch(
         "the members of a group run in another order than that of their replies", (groups, "_joined", _joined_backwards)
+    ),
+    "delegation-late": GuardSwitch(
+        "a leader commits a group that its node has given up and run by itself",
+        (TransactionState, "_are_open", _always),
+    ),
+    "delegation-resolve": GuardSwitch(
+        "a node runs a group again because the leader did not answer", (delegation.Delegator, "_resolve", _skip)
+    ),
+    "delegation-reply": GuardSwitch(
+        "a delegated group runs again after it is confirmed",
+        (TransactionState, "_confirm", _confirm_without_delegations),
     ),
     "read-changed": GuardSwitch(
         "a read without locks sees a write, but not an earlier one to another shard",

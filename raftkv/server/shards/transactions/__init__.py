@@ -2,6 +2,8 @@
 
 request       what a client asks for
 groups        runs the waiting transactions as one; ``single_keys`` lets it pack MGET and the like
+group_queues  decides when they start
+delegation    lets a leader run the groups of all nodes as one
 optimistic_reads  reads them without locks
 coordinator   takes a transaction through the protocol, on the client's node; ``attempts`` has its state
 plan          divides it into one part per shard; ``replies`` joins their replies, and ``values`` reads for it

@@ -24,6 +24,8 @@ from raftkv.server.shards.view import ClusterView
 RETRY_S: Final = 0.05
 CONFIRM_S: Final = 0.02
 """How long confirmations are collected for one log entry."""
+BUSY_CONFIRM_S: Final = 0.2
+"""The same for delegated groups, of which more will follow."""
 CONFIRM_BYTES_MAX: Final = 1024 * 1024
 LOST: Final = encode(UnknownOutcomeError("the transaction was committed, but a shard no longer has its replies"), 2)
 _TOO_LARGE: Final = encode(UnknownOutcomeError("the transaction was applied, but its reply was too large to keep"), 2)
@@ -52,6 +54,16 @@ class Completion:
                 if not await attempts.again():
                     raise
 
+    async def resolve(self, decider: int, name: TransactionId, deadline: float, call_s: float = CALL_S) -> Outcome:
+        """Return the outcome of a transaction, which is aborted unless it has one. Raises UnknownOutcomeError."""
+        try:
+            outcome = await self.insist(decider, orders.Resolve(name), deadline, call_s)
+        except RaftKVError as error:
+            raise UnknownOutcomeError(f"{error.message}; the transaction may have committed") from None
+        if outcome.state == "forgotten":
+            raise UnknownOutcomeError(f"shard {decider} no longer knows whether the transaction has committed")
+        return outcome
+
     async def commit(self, decider: int, decision: Decision, deadline: float, call_s: float = CALL_S) -> bytes:
         """Commit the other parts, and return the client's reply. Raises UnknownOutcomeError."""
         order, others = orders.Commit(decision.id), decision.others
@@ -76,10 +88,11 @@ class Completion:
     def confirm(self, decider: int, decision: Decision, reply: bytes, done: Callable[[bool], None]) -> None:
         """Tell the decider that all parts are committed. ``done`` learns whether that has succeeded."""
         if decider not in self._unconfirmed:
-            self._replica.call_later(CONFIRM_S, partial(self._flush, decider))
+            can_wait = decision.delegations and not self._replica.machine.keyspace.rebalancing
+            self._replica.call_later(BUSY_CONFIRM_S if can_wait else CONFIRM_S, partial(self._flush, decider))
         waiting = self._unconfirmed.setdefault(decider, [])
         kept = reply if len(reply) <= SESSION_REPLY_BYTES_MAX else _TOO_LARGE
-        waiting.append((decision.id, kept if decision.session or decision.once else b"", done))
+        waiting.append((decision.id, kept if decision.session or decision.once or decision.delegations else b"", done))
         if len(reply) * len(waiting) > CONFIRM_BYTES_MAX:
             self._flush(decider)
 

@@ -95,6 +95,8 @@ TRANSFER_S_MAX: Final = 2.0
 RENEW_S: Final = PATIENCE_MS / 4000
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
+DELEGATED_REPLY_BYTES: Final = 256 * 1024
+"""The most that the replies to delegated groups may take, because they enter the log."""
 VALUE_SHARE: Final = 4
 """A value that is carried separately counts this fraction of its size, for storing it or computing with it."""
 _NO_LAYOUT: Final = constant_layout(b"")
@@ -179,6 +181,8 @@ class TransactionCoordinator:
             try:
                 return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
             except LargeError:
+                if transaction.delegations:
+                    raise
                 is_cramped = True
             except UnreadError:
                 may_read = False
@@ -186,7 +190,7 @@ class TransactionCoordinator:
                 timeouts.deadline += clock.monotonic() - attempt.began
             except RetryError as error:
                 retries.deadline = timeouts.deadline
-                if retries.left_s() <= 0 or (transaction.members > 1 and not isinstance(error, QueuedError)):
+                if retries.left_s() <= 0 or (transaction.is_group and not isinstance(error, QueuedError)):
                     raise BusyError(error.message) from None
             except RaftKVError as error:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
@@ -213,12 +217,16 @@ class TransactionCoordinator:
     def _begin(
         self, transaction: Transaction, timeouts: Timeouts, extra_s: float, hints: dict[int, int], findings: Findings
     ) -> Attempt:
+        now = self._replica.clock.monotonic()
+        return Attempt(transaction, *self.open_id(), timeouts, extra_s, hints, findings, now)
+
+    def open_id(self) -> tuple[Origin, TransactionId]:
+        """Return a new ID, whose outcome the shards keep until it is removed from ``Origin.open``."""
         origin, now = self._origin, self._replica.clock.monotonic()
         origin.last += 1
         origin.open[origin.last] = None
         self._learn_time(self._replica.machine.stamp_ms)
-        name = TransactionId(origin.name, origin.last, int(1000 * now) + self._offset_ms)
-        return Attempt(transaction, origin, name, timeouts, extra_s, hints, findings, now)
+        return origin, TransactionId(origin.name, origin.last, int(1000 * now) + self._offset_ms)
 
     def _learn_time(self, time_ms: int) -> None:
         if time_ms:
@@ -302,6 +310,10 @@ class TransactionCoordinator:
         parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
+        if transaction.delegations:
+            if decider != self._replica.state.number or not self.can_pack():  # their nodes would ask this shard
+                raise RetryError(BUSY)
+            attempt.allowance = min(attempt.allowance or DELEGATED_REPLY_BYTES, DELEGATED_REPLY_BYTES)
         if decider not in parts and transaction.session is not None:
             keyspace = self._replica.machine.keyspace
             slots = [claim_of_part(keyspace, parts[shard]).slots for shard in sorted(parts)]
@@ -483,7 +495,7 @@ class TransactionCoordinator:
             waited_ms=waited_ms,
             allowance=left,
             despite_oom=attempt.is_despite_oom,
-            is_group=attempt.transaction.members > 1,
+            is_group=attempt.transaction.is_group,
         )
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
@@ -496,7 +508,7 @@ class TransactionCoordinator:
             if not (error.code == NoLeaderError.code if error.definite else is_unlogged):
                 raise
             self._abort(attempt, locked)
-            await self._await_leader(shard, attempt.deadline if attempt.transaction.members == 1 else 0)
+            await self._await_leader(shard, 0 if attempt.transaction.is_group else attempt.deadline)
             raise RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
         attempt.used[shard] = answer.reply_bytes + len(answer.values) + sum(map(len, answer.replies or ()))
@@ -542,25 +554,27 @@ class TransactionCoordinator:
     # ------------------------------------------------------------ the decision, and phase two
     async def _decide(self, attempt: Attempt, part: Part, others: tuple[int, ...], layout: bytes, at_ms: int) -> bytes:
         transaction, decider = attempt.transaction, attempt.decider
-        session, once = transaction.session, transaction.once
+        session, once, delegations = transaction.session, transaction.once, transaction.delegations
+        has_request = bool(session or once or delegations)
         order = orders.Decide(
             attempt.id,
             attempt.origin.finished_below,
             part,
             transaction.proto,
             others,
-            layout if session or once else _NO_LAYOUT,
+            layout if has_request else _NO_LAYOUT,
             decider in attempt.locked,
             at_ms,
             self._view.directory.revision,
             session,
             once,
+            delegations,
         )
         if transaction.pop is not None and (reply := computed_reply(layout)).startswith(b"*"):
             return await self._decide_in_pop(attempt, order, transaction.pop, reply)
         submission, is_answered = Submission(order, b"", transaction.caller, attempt.read is not None), True
         locked, attempt.locked = attempt.locked, []  # nothing may abort them while the outcome is open
-        attempt.keeps_outcomes = bool(session or once)
+        attempt.keeps_outcomes = has_request
         try:
             answer = await self._submit(attempt, decider, submission, locked)
         except RaftKVError as error:
@@ -572,7 +586,8 @@ class TransactionCoordinator:
             if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
                 attempt.keeps_outcomes = False
                 raise RetryError(BUSY)
-            decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
+            replies = outcome.replies or []
+            decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, replies, delegations)
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
         attempt.locked, attempt.keeps_outcomes = locked, False
         if is_answered and attempt.read is not None:  # nothing was decided, so the locks end with Abort
@@ -601,18 +616,11 @@ class TransactionCoordinator:
     async def _resolve(self, attempt: Attempt) -> Outcome:
         """Find the outcome of a ``Decide`` that was not answered."""
         call_s = CALL_S + attempt.extra_s
-        try:
-            outcome = await self._completion.insist(
-                attempt.decider, orders.Resolve(attempt.id), attempt.outcome_deadline, call_s
-            )
-        except RaftKVError as error:
-            raise UnknownOutcomeError(f"{error.message}; the transaction may have committed") from None
-        if outcome.state == "forgotten":
-            raise UnknownOutcomeError(f"shard {attempt.decider} no longer knows whether the transaction has committed")
-        return outcome
+        return await self._completion.resolve(attempt.decider, attempt.id, attempt.outcome_deadline, call_s)
 
     async def _finish(self, attempt: Attempt, decision: Decision) -> bytes:
-        self.counters.add(attempt.transaction.members, has_several_shards=bool(decision.others))
+        if not decision.delegations:  # their own nodes count those
+            self.counters.add(attempt.transaction.members, has_several_shards=bool(decision.others))
         reply = await self._completion.commit(
             attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
         )

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.machine.batch import SessionRequest, WatchedKey
-from raftkv.machine.shards.transaction_orders import Once
+from raftkv.machine.shards.transaction_orders import Delegation, Once
 from raftkv.server.shards.tasks import Done
 from raftkv.util.callbacks import ignore
 
@@ -68,6 +68,12 @@ class Transaction(NamedTuple):
     """How many transactions of clients it stands for (:mod:`.groups`)."""
     on_refused: Callable[[int, CommandError], None] = ignore
     """Is told the position of a command that the coordinator has run, and the refusal at which that run ended."""
+    delegations: tuple[Delegation, ...] = ()
+    """The groups of which it consists, if other nodes have sent them (:mod:`.delegation`)."""
+
+    @property
+    def is_group(self) -> bool:
+        return self.members > 1 or bool(self.delegations)
 
     @property
     def is_independent(self) -> bool:

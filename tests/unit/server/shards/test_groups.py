@@ -16,7 +16,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.scripting.engine import ScriptStoppedError
 from raftkv.server.shards import MoveSlots, Transaction, optimistic_reads
 from raftkv.server.shards.transactions.evaluation import Evaluation
-from raftkv.server.shards.transactions.groups import UNPACKED_MAX
+from raftkv.server.shards.transactions.group_queues import UNPACKED_MAX
 from raftkv.server.shards.transactions.reads import PACKED_BYTES_MAX
 from raftkv.store.slots import key_slot
 from raftkv.versions import LATEST
