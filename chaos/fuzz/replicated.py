@@ -119,11 +119,11 @@ def _apply_as_leader(machine: StateMachine, step: Step, entry: bytes, proto: int
     ]
 
 
-def _nested(group: Group) -> Group:
+def _nested(group: Group, shard: int) -> Group:
     """Return a transaction or a WATCH as it enters the log in a shared batch."""
     if group.kind not in {TXN, WATCH} or group.run is not None or not group.commands:
         return group
-    return Group(PLAIN, group.database, 1, nest(group, b"", 0))
+    return Group(PLAIN, group.database, 1, nest(group, b"", shard))
 
 
 def _prefetched(machine: StateMachine, entry: bytes) -> set[int]:
@@ -183,7 +183,10 @@ class Replicas:
         raw = b"".join(expected)
         check_replies(_ABORT_REPLIES.sub(b"", raw) if self._has_aborted else raw, integers=step.version >= V4)
         check_equal("the leader replies differently", expected, _apply_as_leader(self.leader, step, entry, proto))
-        nested = step._replace(groups=[*map(_nested, step.groups)]) if self._may_nest(step) else step
+        shard = self.follower.shards.number or 0
+        nested = (
+            step._replace(groups=[_nested(group, shard) for group in step.groups]) if self._may_nest(step) else step
+        )
         for (group, result), reply in zip(_apply(self.follower, nested, nested.entry()), expected, strict=True):
             if not _is_pipeline(group):
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
