@@ -344,6 +344,8 @@ class TransactionCoordinator:
             raise LargeError("")
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
+        if transaction.once is not None and not (others or own.commands):  # or it would only look the key up
+            own = replace(own, commands=[[b"SELECT", b"%d" % own.database]])
         reply = await self._decide(attempt, own, others, plan.layout(), plan.at_ms)
         if others and self.publish_catalog and any(argv[0].upper() in _REDEFINING for argv in own.commands):
             with suppress(RaftKVError):  # it has committed, and a shard that has failed since catches up later

@@ -59,3 +59,14 @@ def test_a_shard_with_a_disk_alarm_does_not_log_the_writes_that_it_refuses(world
         assert b"NOSPACE" in run(world, [[b"SET", key, b"payload"] for key in keys])
     assert not any(b"payload" in call.args[0].data for call in apply.call_args_list)
     assert run(world, [[b"DEL", *keys]]) == b"*1\r\n:0\r\n"
+
+
+def test_a_computed_reply_without_effects_is_kept_under_its_idempotency_key(world):
+    world.wait(2)  # the coordinator learns that it may follow patterns
+    numbers, weight = key_in(world, 0), b"{%b}" % key_in(world, 0)
+    run(world, [[b"RPUSH", numbers, weight], [b"SET", weight, b"old"]])
+    once = Once(b"n" * 16, b"f" * 16, 60_000, 1 << 20, key_slot(numbers))
+    commands = [[b"SORT", numbers, b"ALPHA", b"GET", b"*"]]
+    assert run(world, commands, once).endswith(b":0\r\n*1\r\n*1\r\n$3\r\nold\r\n")
+    run(world, [[b"SET", weight, b"new"]])
+    assert run(world, commands, once).endswith(b":1\r\n*1\r\n*1\r\n$3\r\nold\r\n")
