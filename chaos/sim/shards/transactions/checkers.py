@@ -81,6 +81,8 @@ class Atomicity:
 
         machine.transactions.apply = observed  # type: ignore[method-assign]  # only apply sees each order's outcome
         machine.transactions.hand_over = handed_over  # type: ignore[method-assign]  # no order ends these locks
+        if machine.runner.guard is not None:  # it was made when a snapshot was loaded
+            machine.runner.guard.hand_over = handed_over
 
     def _follow_pop(self, number: int, machine: StateMachine, transaction: TransactionId) -> None:
         if released := [at for at, shard in self._shards.items() if transaction in shard.ended]:
