@@ -285,6 +285,9 @@ class ShardService(Shards, Component):
             self.control.step()
         self.transport.close_idle()
 
+    async def drain(self) -> None:
+        await self.spawn(self.control.groups.drain())
+
     async def stop(self) -> None:
         self.control.stop()
         if self._announcing is not None:

@@ -46,6 +46,7 @@ DELEGATED_BYTES_MAX: Final = 32 * 1024
 """A larger group gains little from joining others."""
 DELEGATING_S: Final = 1.0
 """A node delegates for this long after a write has had to wait, and does not for this long after it has failed to."""
+_DRAIN_POLL_S: Final = 0.005
 _IN_DOUBT: Final = tuple(f"-{error.code} ".encode() for error in (PartialError, UnknownOutcomeError))
 
 
@@ -63,6 +64,7 @@ class Groups:
         self._replica, self._view, self._coordinator, self._reader = replica, view, coordinator, reader
         self._queues = GroupQueues(replica, self._run)
         self._delegator, self._waited_at, self._declined_at = delegator, -math.inf, -math.inf
+        self._unanswered, self._is_draining = 0, False
 
     async def run(self, transaction: Transaction) -> bytes:
         """Return the encoded reply. Raises RaftKVError, which is definite unless the transaction may have committed."""
@@ -82,15 +84,28 @@ class Groups:
     def submit_delegated(self, group: DelegatedGroup, done: Done) -> None:
         """Serve :data:`.delegation.DELEGATE`."""
         raw, count, database, proto = group.commands, group.delegation.count, group.database, group.proto
-        if (packed := pack(raw, count, proto, self._replica.machine.keyspace.placement.prefixes_in(database))) is None:
+        packed = pack(raw, count, proto, self._replica.machine.keyspace.placement.prefixes_in(database))
+        if packed is None or self._is_draining:
             done(None, BusyError(BUSY))
             return
         transaction = Transaction(
             database, [packed], proto, is_multi=True, timeout_s=group.timeout_s, delegations=(group.delegation,)
         )
         deadline = self._replica.clock.monotonic() + min(WAIT_S, group.timeout_s)
-        member = Member(transaction, done, deadline, len(raw), count, raw)
+        member = Member(transaction, partial(self._answer, done), deadline, len(raw), count, raw)
+        self._unanswered += 1
         self._queues.add(member, [Kind(database, proto, "delegated")])
+
+    def _answer(self, done: Done, reply: bytes | None, error: RaftKVError | None) -> None:
+        self._unanswered -= 1
+        done(reply, error)
+
+    async def drain(self) -> None:
+        """Decline further groups of other nodes, and let those in progress end."""
+        self._is_draining = True
+        async for _ in self._replica.attempts(_DRAIN_POLL_S, self._replica.clock.monotonic() + WAIT_S):
+            if not self._unanswered:
+                break
 
     def _kinds_of(self, member: Member) -> list[Kind]:
         """Measure a transaction, and return the groups that it can join."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.shards import MoveSlots, delegation
+from raftkv.server.shards import MoveSlots, Task, delegation
 from raftkv.server.shards.transactions.coordinator import DELEGATED_REPLY_BYTES
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards.harness import DELAY_S, World
@@ -28,9 +28,13 @@ def increments(world, keys, via=(0, 1), each=2):
     return [submit(world, *(["INCR", key] for key in keys), via=shard) for shard in via for _ in range(each)]
 
 
+def leader(world):
+    return next(node for node in world[2].nodes if node.node_id == world[2].leader).control
+
+
 def intercept(world, handler):
     """Replace the handler of the decider's leader, and return it."""
-    control = next(node for node in world[2].nodes if node.node_id == world[2].leader).control
+    control = leader(world)
     control.rpc._handlers[delegation.DELEGATE.name] = delegation.DELEGATE, handler
     return control.groups.submit_delegated
 
@@ -110,3 +114,13 @@ def test_clients_that_keep_writing_end_up_in_one_group(world, keys):
     world.wait(DELAY_S)
     replies(world, waiting + increments(world, keys, via=[0]))
     assert world[2].machine.transactions.decided[0] == 2
+
+
+def test_a_leader_that_stops_finishes_its_groups_and_takes_no_more(world, keys):
+    outcomes = increments(world, keys)
+    world.until(lambda: world[0].machine.transactions.prepared)
+    control = leader(world)
+    world.call(lambda done: Task(world.later, control.groups.drain(), done))
+    assert not any(group.machine.transactions.prepared for group in world.groups)
+    assert_ran_once(world, keys, outcomes + increments(world, keys))
+    assert world[2].machine.transactions.decided[0] == 3
