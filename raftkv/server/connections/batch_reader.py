@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
@@ -37,6 +38,7 @@ from raftkv.tls.transport import TlsTransport
 SOCKETS_MAX: Final = 256
 """Maximum sockets read per event loop iteration. The rest are read in the next one."""
 RESUME_S: Final = 0.002
+_SUBSCRIBE: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n[ps]?subscribe\r", re.IGNORECASE)
 _ROUND_BYTES: Final = float(SOCKETS_MAX * BATCH_BYTES)
 
 
@@ -192,6 +194,8 @@ class BatchReader:
             self._node.account.monitors.submitted(socket_state.owner.client, row.commands)
 
     def _dispatch(self, others: list[tuple[int, bytes | None]]) -> None:
+        if len(others) > 1:  # the poller's order is not that of arrival, and a PUBLISH should not overtake a SUBSCRIBE
+            others.sort(key=lambda item: not _SUBSCRIBE.match(item[1] or b""))
         for socket, data in others:
             socket_state = self._socket_states.get(socket)
             if socket_state is None:

@@ -110,9 +110,10 @@ class ReplyWriter:
     def _flush_messages(self) -> None:
         self.flush()
         if not self.client.socket_state.drained and not self.transport.is_closing():
-            size = self.transport.get_write_buffer_size() + self._withheld_bytes()
             limit = self.node.settings.pubsub_output_buffer_limit
-            if size > limit:
+            if self._withheld_bytes() > limit // 4:  # the client must not pay for a slow node
+                self._release_all()
+            if (size := self.transport.get_write_buffer_size()) > limit:
                 self._disconnect(
                     "client disconnected: its unread messages are above pubsub_output_buffer_limit", size, limit
                 )
@@ -152,6 +153,10 @@ class ReplyWriter:
             if (data := waiting.pop(0).data) and not self.transport.is_closing():
                 self._write_to_transport(bytes(data))
         self.withheld = waiting
+
+    def _release_all(self) -> None:
+        for part in [*self.withheld]:
+            self.release(part)
 
     def _withheld_bytes(self) -> int:
         return sum([len(part.data) for part in self.withheld]) if self.withheld else 0
@@ -203,8 +208,7 @@ class ReplyWriter:
         """Flush what is buffered, then close."""
         self.mark_closed()
         self.flush()
-        for part in [*self.withheld]:
-            self.release(part)
+        self._release_all()
         self.node.batch_reader.remove(self.client.socket_state)  # stop reading now, even if flushing takes long
         self.transport.close()
 

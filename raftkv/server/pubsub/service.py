@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
@@ -51,8 +52,8 @@ class PubSub(Component):
         self._proxies: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
         """The connections on which other shards' proxies collect keyspace notifications. Their clients count there."""
         self._other_shards: list[PeerSubscriptions] = []
-        self._unconfirmed = 0
-        """The number of announcements that other nodes have yet to acknowledge."""
+        self._unconfirmed: Counter[bytes] = Counter()
+        """For each name, the number of announcements that other nodes have yet to acknowledge."""
         self.entry_messages: list[tuple[SubscriptionType, bytes, bytes, bool]] = []
         """The messages of the entry being applied, each with whether it is for the other shards too. If the entry
         fails, they are dropped: it will be applied again, or aborted.
@@ -114,7 +115,7 @@ class PubSub(Component):
             client.subscriptions = tuple({} for _ in KINDS)
             client.on_close(self, self.forget, on_reset=True)
         own, table = client.subscriptions[kind], self._table(client, kind)
-        may_be_unknown = self._unconfirmed or any(name not in table.by_type[kind] for name in names)
+        unknown = [name for name in names if name not in table.by_type[kind] or name in self._unconfirmed]
         changed, replies = [], []
         for name in names:
             if name not in own:
@@ -125,17 +126,19 @@ class PubSub(Component):
                 changed.append(name)
             replies.append(_confirmation(client, _VERBS[kind], kind, name))
         self._subscription_bytes += _size_of(kind, changed)
-        if wait and may_be_unknown and table is self._subscribers:
+        if wait and unknown and table is self._subscribers:
             for nodes in self._informed(kind):
-                self._unconfirmed += 1
+                self._unconfirmed.update(unknown)
                 counts = self._counts((kind, name) for name in changed)
-                nodes.announce(counts, partial(self._confirm, client.withhold_output()))
+                nodes.announce(counts, partial(self._confirm, unknown, client.withhold_output()))
         else:
             self._announce(kind, changed)
         return Raw(b"".join(replies))
 
-    def _confirm(self, release: Callable[[], None]) -> None:
-        self._unconfirmed -= 1
+    def _confirm(self, names: list[bytes], release: Callable[[], None]) -> None:
+        for name in names:
+            if others := self._unconfirmed.pop(name) - 1:
+                self._unconfirmed[name] = others
         release()
 
     def unsubscribe(self, client: Client, kind: SubscriptionType, names: Iterable[bytes]) -> Reply:

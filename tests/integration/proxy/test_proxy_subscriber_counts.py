@@ -75,3 +75,13 @@ def test_a_long_pipeline_of_subscriptions_is_confirmed_in_order(proxy, other):
     other.send(b"".join(resp("SUBSCRIBE", name) for name in names))
     assert [other.read()[1] for _ in names] == names
     assert proxy.request("PUBLISH", names[-1], "x") == 1
+
+
+def test_a_message_does_not_overtake_a_subscription_that_was_sent_first(sharded, proxy):
+    with sharded.connect_proxy() as subscriber:
+        subscriber.request("SUBSCRIBE", "first")
+        for number in range(50):
+            proxy.request("PING")
+            subscriber.send(resp("SUBSCRIBE", channel := b"raced:%d" % number))
+            assert proxy.request("PUBLISH", channel, "x") == 1
+            assert [subscriber.read()[0] for _ in range(2)] == [b"subscribe", b"message"]

@@ -152,6 +152,7 @@ def test_a_subscription_is_confirmed_when_peers_acknowledge_or_time_out():
     assert confirmed_after(0)
     net.silent = {"c"}
     assert not confirmed_after(ACK_TIMEOUT_S / 2)
+    assert not net.nodes["a"].connect().subscribe(b"0"), "all nodes know this channel"
 
 
 def test_a_client_that_leaves_before_confirmation_is_removed_everywhere():

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from raftkv.commands.registry import TABLE
+from raftkv.server.client_state import CHANNEL
 from raftkv.server.connections import dispatcher
 from tests.unit.server.connections.harness import Host
 
@@ -46,3 +47,18 @@ def test_only_the_first_is_admitted(tmp_path, monkeypatch):
     monkeypatch.setattr(dispatcher, "admit", admit := mock.Mock(wraps=dispatcher.admit))
     assert Host(tmp_path).connect().send(*["PUBLISH a 1"] * 5) == b":0\r\n" * 5
     assert admit.call_count == 1
+
+
+def test_messages_behind_a_confirmation_do_not_get_their_reader_disconnected(tmp_path):
+    async def check():
+        host = Host(tmp_path)
+        subscriber, message = host.connect(), bytes(host.settings.pubsub_output_buffer_limit // 8)
+        with mock.patch.object(host.pubsub.peers, "announce"):  # no peer acknowledges
+            assert subscriber.send("SUBSCRIBE a") == b""
+        received = 0
+        for _ in range(10):
+            host.pubsub.publish(CHANNEL, b"a", message)
+            received += len(subscriber.read())
+        assert received // len(message) == 10
+
+    asyncio.run(check())
