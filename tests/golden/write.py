@@ -533,6 +533,32 @@ def packed_entry() -> bytes:
     return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
 
 
+def delegated_entry() -> bytes:
+    """Return an entry of cluster version 11 with a delegated group that is confirmed, one that is not, and a late one."""
+    first, second, late = (two_phase.TransactionId(b"delegate", number, STAMP_MS) for number in (1, 2, 3))
+    packed = pack(encode_command([b"INCR", b"count"]), 1, 2, ())
+    assert packed is not None
+
+    def decide(name: two_phase.TransactionId) -> two_phase.Decide:
+        own = marked(two_phase.TransactionId(b"origin11", name.sequence, STAMP_MS))
+        layout = encode_layout([b"*1\r\n:%d\r\n" % name.sequence], is_multi=False)
+        part, delegation = two_phase.Part(0, [packed]), two_phase.Delegation(name, 1, 1)
+        return two_phase.Decide(own, 1, part, 2, (), layout, delegations=(delegation,))
+
+    steps = (
+        *map(decide, (first, second)),
+        two_phase.Confirm([(decide(first).id, b"*1\r\n:1\r\n")]),
+        *map(two_phase.Resolve, (first, second, late)),
+        decide(late),
+    )
+    groups = (
+        orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))))),
+        *(two_phase.transaction_group(step, 4096) for step in steps),
+        plain_group([b"GET", b"count"]),
+    )
+    return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
+
+
 def read_packed_entry(path: Path) -> Any:
     machine = StateMachine()
     results = machine.apply(10, path.read_bytes())
@@ -1233,6 +1259,7 @@ def current() -> Iterator[tuple[str, Any]]:
         ("placement", f"orders-{V11}-placement", placement_entry(unshards=False)),
         ("unsharded", f"orders-{V11}-unsharded", placement_entry(unshards=True)),
         ("packed", f"packed-{V11}", packed_entry()),
+        ("delegated", f"packed-{V11}-delegated", delegated_entry()),
     ):
         yield name, lambda path, entry=entry: path.write_bytes(entry)
         yield f"snapshot-1-state-6-cluster-11-{subject}", partial(write_snapshot_after, entry=entry)

@@ -92,7 +92,7 @@ class Delegation(Struct, frozen=True, array_like=True):
     count: Natural
 
 
-class Decision(Struct, frozen=True, array_like=True):
+class Decision(Struct, frozen=True, array_like=True, repr_omit_defaults=True):
     """A committed transaction, with all that any node needs in order to finish it."""
 
     id: TransactionId
@@ -246,18 +246,26 @@ class Outcome(Struct, frozen=True, array_like=True):
 _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 
+def as_stored(item: TransactionOrder | Decision) -> object:
+    """Leave out an empty list of delegations, which gives the format of cluster version 10."""
+    if not isinstance(item, Decide | Decision) or item.delegations:
+        return item
+    fields = msgspec.structs.astuple(item)[:-1]
+    return (Decide.__name__, *fields) if isinstance(item, Decide) else fields
+
+
 def transaction_group(order: TransactionOrder, allowance: int = 0, *, despite_oom: bool = False) -> Group:
     """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given."""
     if despite_oom or isinstance(order, Stage) or (isinstance(order, Prepare) and order.round == OPEN):
         allowance = allowance or _ANY_SIZE  # with one, it needs cluster version 11
     options = [b"%d" % allowance, *[DESPITE_OOM] * despite_oom] if allowance else []
-    return control_group(TRANSACTIONS, encode_msgpack(order), *options)
+    return control_group(TRANSACTIONS, encode_msgpack(as_stored(order)), *options)
 
 
 def deciding_lock(order: Decide, reply: bytes, *, despite_oom: bool) -> bytes:
     """Return the lock with which a blocking pop applies ``order``, and gets the RESP3 ``reply`` if that commits."""
     options = [b"%d" % _ANY_SIZE, DESPITE_OOM] * despite_oom
-    return DECIDES + encode_msgpack((reply, [encode_msgpack(order), *options]))
+    return DECIDES + encode_msgpack((reply, [encode_msgpack(as_stored(order)), *options]))
 
 
 def decode_deciding_lock(lock: bytes) -> tuple[bytes, list[bytes]]:

@@ -707,9 +707,7 @@ class TransactionState:
         counts = dict(self.decided), dict(self.committed), *self._sums
         trials, staged = [*self.trials.values()], self.staged.all
         rest = (trials, staged) if staged else (trials,) if trials else ()
-        decisions = [
-            item if item.delegations else msgspec.structs.astuple(item)[:-1] for item in self.decisions.values()
-        ]
+        decisions = [*map(orders.as_stored, self.decisions.values())]
         state = [*self.prepared.values()], decisions, self.outcomes.by_origin, *counts, *rest
         return encode_msgpack(state) if any(state) else b""
 
