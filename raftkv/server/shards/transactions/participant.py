@@ -59,6 +59,8 @@ class Participant:
         """Raises RaftKVError unless this shard has the same copy of a user."""
         self.can_send: Callable[[int], bool] = lambda _size: True
         """Whether an answer of some size fits beside those that other nodes have yet to take."""
+        self.has_maxmemory: Callable[[], bool] = lambda: False
+        """The log learns of a new limit only with the next write, so the state machine may not know it yet."""
         self._rng = Random(replica.run_id)  # noqa: S311 -- for commands such as SRANDMEMBER
         self._readers = Readers(replica.machine)
         rpc.register_steps(FETCH, self._fetch)
@@ -88,7 +90,8 @@ class Participant:
             raise quarantined_error(refused, machine.keyspace, machine.cluster_version)
         if machine.refusal is not None and (refusal := machine.runner.transaction_refusal(order.part.commands)):
             raise refusal  # the order itself would take space on the full disk
-        if submission.is_group and machine.runner.growth.ceiling is not None and _may_amplify(order.part):
+        is_limited = machine.runner.growth.ceiling is not None or self.has_maxmemory()
+        if submission.is_group and is_limited and _may_amplify(order.part):
             raise CommandError("each of these transactions needs its own check of maxmemory")
         if isinstance(order, orders.Prepare) and machine.transactions.lacks_room(order):
             return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log

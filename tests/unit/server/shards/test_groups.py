@@ -254,3 +254,14 @@ def test_a_read_that_meets_a_silent_shard_keeps_no_lock(world, keys, monkeypatch
     (error,) = replies(world, [read])
     assert (error.code, error.definite) == ("CLUSTERDOWN", True)
     assert not world[0].machine.transactions.prepared
+
+
+def test_amplifying_writes_run_alone_under_a_limit_that_is_not_in_the_log_yet(world, keys):
+    def decisions():
+        before = world[1].machine.transactions.decided[0]
+        replies(world, [submit(world, ["SETRANGE", keys[0], "100", "x"], ["INCR", keys[1]]) for _ in range(5)])
+        return world[1].machine.transactions.decided[0] - before
+
+    assert decisions() == 1
+    world.node(0).control.participant.has_maxmemory = lambda: True
+    assert decisions() == 5
