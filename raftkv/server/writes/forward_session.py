@@ -196,8 +196,8 @@ class ForwardSession:
         if batch is None:
             return True
         request = batch.requests[response.number - batch.sequence]
-        if response.error is not None and not response.error[2] and len(request.sizes) > 1:
-            # The replies were too large to send. One client must not cost the others theirs, so wait for the local apply.
+        if response.error is not None and not response.error[2]:
+            # The replies were too large to send, but the local apply has them too.
             batch.needs_own_results = True
             self._release(batch)
             return True

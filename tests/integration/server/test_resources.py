@@ -214,7 +214,7 @@ def test_other_routes_and_client_state_stay_within_the_memory(make_target):
     resources.check_peaks(target, "all")
 
 
-def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader(make_cluster):
+def test_turning_tiering_on_lowers_only_the_default_limit_on_replies(make_cluster):
     cluster = make_cluster(start=False, fsync="no")
     for number in range(3):
         cluster.patches[number] = AS_IF_CAPPED
@@ -235,6 +235,5 @@ def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader
         transaction = follower.pipeline().incr("n")
         for _ in range(23):  # within the budget of a request
             transaction.get("large")
-        with pytest.raises(redis.ResponseError, match=f"more than the {resources.RAM // 8} bytes"):
-            transaction.execute()
+        assert transaction.execute() == [1, *[bytes(resources.MIB)] * 23]  # from the follower's own apply
         assert limit(follower) == 256 * resources.MIB

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftkv.commands.registry import TABLE
@@ -92,6 +94,19 @@ def test_replies_too_large_to_forward_together_still_arrive(node, cluster, monke
     cluster.run_loop()
     cluster.settle()
     assert outputs(peers) == [b":1\r\n", *[b":61\r\n$61\r\n%bx\r\n" % bytes(60)] * 2]
+
+
+def test_a_reply_above_the_leaders_limit_comes_from_the_followers_own_apply(node, cluster, monkeypatch):
+    leader, raws = cluster.a.forwarder, []
+    leader._request_bytes_max = 0
+    leader.apply_settings(SimpleNamespace(client_output_buffer_limit=100, request_timeout_ms=5000))
+    reply = leader._receiver.reply
+    monkeypatch.setattr(leader._receiver, "reply", lambda peer, sent: (raws.append(sent.raw), reply(peer, sent)))
+    peers, batch = share(node, "SETRANGE k 200 x|GET k")
+    cluster.b.forwarder.submit(batch)
+    cluster.run_loop()
+    cluster.settle()
+    assert (raws, outputs(peers)) == ([None], [b":201\r\n$201\r\n%bx\r\n" % bytes(200)])
 
 
 def test_a_client_that_disconnects_is_still_shown_to_monitors(node, replicate):
