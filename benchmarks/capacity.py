@@ -43,6 +43,7 @@ COUNT: Final = "local n = redis.call('INCR', KEYS[1]) redis.call('HSET', KEYS[2]
 OVERLOADS: Final[dict[str, Workload]] = {
     CACHE: WORKLOADS[CACHE],
     "Script on hot keys": lambda client: [[("EVAL", COUNT, 2, "{hot}count", "{hot}recent", client)]],
+    "Script on hot keys of two shards": lambda client: [[("EVAL", COUNT, 2, "{a}count", "{b}recent", client)]],
 }
 
 
