@@ -62,12 +62,11 @@ class Row(NamedTuple):
 
 def rows_of(data: DataSet) -> list[Row]:
     """Return the rows of a data set, in the order in which they must run."""
-    return [
-        Row(text.strip(), is_linear)
-        for is_linear, texts in ((False, data.constant), (True, data.linear))
-        for text in re.split(r"[|\n]", texts)
-        if text.strip()
-    ]
+    return rows_in(data.constant, is_linear=False) + rows_in(data.linear, is_linear=True)
+
+
+def rows_in(texts: str, *, is_linear: bool) -> list[Row]:
+    return [Row(text.strip(), is_linear) for text in re.split(r"[|\n]", texts) if text.strip()]
 
 
 class Replica:
@@ -108,7 +107,7 @@ class Replica:
     def _fill(self) -> None:
         self._run([[b"FLUSHALL"]])
         calls = iter(self._data.fill(self._size))
-        while batch := [_argv(call) for call in islice(calls, 100)]:
+        while batch := [argv_of(call) for call in islice(calls, 100)]:
             self._run(batch)
         finish_builds(self._machine.keyspace[0])
         while not self._budget.complete:
@@ -116,7 +115,7 @@ class Replica:
 
     def _call(self, text: str) -> Argv:
         known = {**WORDS, "<reply>": self._reply, "<index>": self._machine.index}
-        return as_unrestricted(_argv(known.get(word, word) for word in text.split()))
+        return as_unrestricted(argv_of(known.get(word, word) for word in text.split()))
 
     def microseconds(self, row: Row, calls: int = CALLS_MAX) -> float:
         """Return the median CPU time of a row. Raises BenchError if the measured command fails."""
@@ -137,7 +136,7 @@ class Replica:
         return 1e6 * median(times)
 
 
-def _argv(call: Call) -> Argv:
+def argv_of(call: Call) -> Argv:
     return [word if isinstance(word, bytes) else str(word).encode() for word in call]
 
 

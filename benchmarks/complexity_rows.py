@@ -17,6 +17,8 @@ Call = Iterable[object]
 WORDS: Final = {
     "<script>": "return redis.call('GET', KEYS[1])",
     "<library>": "#!lua name=lib\nredis.register_function{function_name='f', flags={'no-writes'}, callback=function() end}",
+    "<phrase>": '"w0 w1"',
+    "<knn>": "*=>[KNN 10 @v $v]",
 }
 """Arguments that contain spaces."""
 EXEMPT: Final = {
@@ -39,6 +41,10 @@ class DataSet:
     """The rows whose declared complexity is at most logarithmic in the size."""
     linear: str = ""
     """The rows whose declared complexity is O(N) or O(N log N) in the size."""
+    bulk: str = ""
+    """Further rows that work on much of the data, and leave it as it was. Only :mod:`benchmarks.stalls` runs them."""
+    element_weight: int = 1
+    """That benchmark divides its size by this."""
 
 
 def _batches(head: str, size: int, element: str) -> Iterator[Call]:
@@ -110,6 +116,13 @@ def _indexed(size: int) -> Iterator[Call]:
         yield "HSET", f"h:{number}", "id", number, "tag", f"t{number}", "v", f"{number % 10_000:04}"
 
 
+def _texts(size: int) -> Iterator[Call]:
+    yield ["FT.CREATE", "i", "SCHEMA", "text", "TEXT", "city", "TAG", "SORTABLE", "price", "NUMERIC", "SORTABLE"]
+    for number in range(size):
+        text = " ".join(f"w{number * 7919 % (place * place + 1)}" for place in range(30))
+        yield "HSET", f"d{number}", "text", text, "city", f"c{number % 50}", "price", number
+
+
 def _series(size: int) -> Iterator[Call]:
     yield ["TS.CREATE", "t", "DUPLICATE_POLICY", "LAST", "LABELS", "a", "b"]
     yield "TS.CREATE", "sum"
@@ -154,6 +167,12 @@ DATA_SETS: Final = (
         BRANCH.MERGE b <- BRANCH.CREATE b
         """,
         linear="KEYS * | RANDOMKEY <- BRANCH.DROP b | FLUSHDB <- REFILL | FLUSHALL <- REFILL | CLEAR <- REFILL",
+        bulk="SCAN 0 COUNT 999999 | KEYS *77*",
+    ),
+    DataSet(
+        lambda size: _batches("MSET", size, "{a}# 1"),
+        constant="EXISTS {a}#",
+        bulk="SCAN 15495 COUNT 100 | CLUSTER COUNTKEYSINSLOT 15495 | CLUSTER GETKEYSINSLOT 15495 100",
     ),
     DataSet(
         _expiring_keys,
@@ -169,6 +188,7 @@ DATA_SETS: Final = (
         SET k# 2 | HISTORY.LIST k# | HISTORY.INFO | HISTORY.AT INDEX <index> GET k# | HISTORY.REVERT INDEX <index> KEY k#
         """,
         linear="HISTORY.DROP k <- REFILL | HISTORY.KEEP k <- HISTORY.DROP k",
+        element_weight=6,
     ),
     DataSet(
         _strings,
@@ -178,6 +198,11 @@ DATA_SETS: Final = (
         PFADD p m% | PFCOUNT p <- PFADD p m% | PFCOUNT p p | PFMERGE q p | PFDEBUG ENCODING p
         """,
         linear="BITCOUNT s | BITOP NOT out s | LCS t short LEN | DIGEST s",
+        bulk="""
+        GET s | GETRANGE s 1 -1 | SUBSTR s 1 -1 | BITOP AND out s s | BITPOS zeros 1 <- BITOP XOR zeros s s | DUMP s
+        SETRANGE c 0 y <- COPY s c REPLACE | DELEX c IFDEQ 0000000000000000 <- COPY s c REPLACE
+        """,
+        element_weight=2,
     ),
     DataSet(
         _hashes,
@@ -192,6 +217,10 @@ DATA_SETS: Final = (
         RENAME other h <- RENAME h other
         """,
         linear="HGETALL h | HKEYS h | HVALS h | COPY h out REPLACE | DUMP h | RESTORE out 0 <reply> REPLACE <- DUMP h",
+        bulk="""
+        HGETALL e | HRANDFIELD h # WITHVALUES | HSCAN h 0 COUNT 999999 | MEMORY USAGE h SAMPLES 0 | COPY e c REPLACE
+        DEL c <- COPY h c REPLACE
+        """,
     ),
     DataSet(
         lambda size: _batches("RPUSH l", size, "#"),
@@ -203,6 +232,11 @@ DATA_SETS: Final = (
         LPOS l 0 RANK -1 <- RPUSH l 0 | LINSERT l AFTER 0 1 <- LPUSH l 0 | OBJECT ENCODING l | MEMORY USAGE l
         """,
         linear="LRANGE l 0 -1 | LINDEX l # | LPOS l x | LREM l 0 x | LINSERT l AFTER x 1 | SORT l | SORT_RO l ALPHA",
+        bulk="""
+        SORT_RO l LIMIT 0 10 | SORT l STORE out | LSET l # 1 | DUMP l | LPOP c # <- COPY l c REPLACE
+        RPOP c # <- COPY l c REPLACE | LMPOP 1 c LEFT COUNT # <- COPY l c REPLACE
+        BLMPOP 1 1 c LEFT COUNT # <- COPY l c REPLACE | LTRIM c 0 9 <- COPY l c REPLACE
+        """,
     ),
     DataSet(
         _sets,
@@ -213,6 +247,10 @@ DATA_SETS: Final = (
         SDIFFSTORE out few s | OBJECT ENCODING s | MEMORY USAGE s
         """,
         linear="SMEMBERS s | SUNION s few | SUNIONSTORE out s few | SDIFF s few",
+        bulk="""
+        SSCAN s 0 COUNT 999999 | SRANDMEMBER s # | SDIFFSTORE out s few | DUMP s | SINTER s c <- COPY s c REPLACE
+        SINTERCARD 2 s c <- COPY s c REPLACE | SINTERSTORE out s c <- COPY s c REPLACE | SPOP c # <- COPY s c REPLACE
+        """,
     ),
     DataSet(
         _sorted_sets,
@@ -228,6 +266,15 @@ DATA_SETS: Final = (
         ZDIFFSTORE out 2 few z | OBJECT ENCODING z | MEMORY USAGE z
         """,
         linear="ZRANGE z 0 -1 | ZUNION 2 z few | ZUNIONSTORE out 2 z few",
+        bulk="""
+        ZREVRANGE z 0 -1 WITHSCORES | ZRANGEBYSCORE z 0 +inf | ZREVRANGEBYSCORE z +inf 0 | ZRANGEBYLEX lex - +
+        ZREVRANGEBYLEX lex + - | ZRANGESTORE out z 0 -1 | ZRANDMEMBER z # | ZSCAN z 0 COUNT 999999 | ZINTER 2 z lex
+        ZINTERCARD 2 z lex | ZINTERSTORE out 2 z lex | ZDIFF 2 z few | ZDIFFSTORE out 2 z few | DUMP z
+        ZREMRANGEBYLEX c - [m2 <- COPY lex c REPLACE | ZPOPMIN c # <- COPY z c REPLACE
+        ZPOPMAX c # <- COPY z c REPLACE | ZMPOP 1 c MIN COUNT # <- COPY z c REPLACE
+        BZMPOP 1 1 c MIN COUNT # <- COPY z c REPLACE | ZREMRANGEBYRANK c 0 # <- COPY z c REPLACE
+        ZREMRANGEBYSCORE c 0 # <- COPY z c REPLACE
+        """,
     ),
     DataSet(
         _places,
@@ -237,6 +284,11 @@ DATA_SETS: Final = (
         GEORADIUS g 0 0 300 m | GEORADIUS_RO g 0 0 300 m | GEORADIUSBYMEMBER g m# 300 m | GEORADIUSBYMEMBER_RO g m# 300 m
         """,
         linear="GEOSEARCH g FROMMEMBER m# BYRADIUS 900 km",
+        bulk="""
+        GEOSEARCH g FROMLONLAT 0 0 BYRADIUS 900 km ASC COUNT 10 | GEOSEARCHSTORE out g FROMMEMBER m# BYRADIUS 900 km
+        GEORADIUS g 0 0 900 km | GEORADIUS_RO g 0 0 900 km | GEORADIUSBYMEMBER g m# 900 km
+        GEORADIUSBYMEMBER_RO g m# 900 km
+        """,
     ),
     DataSet(
         _streams,
@@ -255,6 +307,12 @@ DATA_SETS: Final = (
         XRANGE x - + | XADD read ACKED MAXLEN 10 * a b <- REFILL | XTRIM read MAXLEN 0 DELREF <- REFILL
         XGROUP DELCONSUMER read g c <- REFILL
         """,
+        bulk="""
+        XREVRANGE x + - | XREAD STREAMS x 0 | XPENDING read g - + # | XINFO STREAM read FULL COUNT 0 | DUMP read
+        COPY read c REPLACE | XAUTOCLAIM c g d 0 0 COUNT # <- COPY read c REPLACE
+        XGROUP DESTROY c g <- COPY read c REPLACE | XREADGROUP GROUP g c STREAMS c > <- COPY x c REPLACE
+        XTRIM c MAXLEN 10 <- COPY x c REPLACE | UNLINK c <- COPY x c REPLACE
+        """,
     ),
     DataSet(
         _document,
@@ -270,6 +328,14 @@ DATA_SETS: Final = (
         JSON.GET j | JSON.SET j $ <reply> <- JSON.GET j | JSON.RESP j | JSON.OBJKEYS j $.object
         JSON.ARRINDEX j $.array 2 | JSON.ARRINSERT j $.array 0 1 | JSON.ARRTRIM j $.array 1 -1
         """,
+        bulk="""
+        JSON.GET j $.array[?(@.id>#)] | JSON.MGET j $..id | JSON.DEBUG MEMORY j $.array | DUMP j | COPY j c REPLACE
+        JSON.MSET c $ <reply> <- JSON.GET j | JSON.MERGE c $ <reply> <- JSON.GET j
+        JSON.CLEAR c $.array <- COPY j c REPLACE | JSON.DEL c $.array <- COPY j c REPLACE
+        JSON.FORGET c $.object <- COPY j c REPLACE | JSON.ARRPOP c $.array 0 <- COPY j c REPLACE
+        JSON.NUMINCRBY c $..id 1 <- COPY j c REPLACE
+        """,
+        element_weight=6,
     ),
     DataSet(
         _indexed,
@@ -288,6 +354,21 @@ DATA_SETS: Final = (
         FT.DROP k KEEPDOCS <- FT.CREATE k SCHEMA id NUMERIC
         FT.ALTER i SCHEMA ADD tag TAG <- FT.DROPINDEX i; FT.CREATE i SCHEMA id NUMERIC
         """,
+        bulk="""
+        JSON.FIND j $.other==1 | FT.SEARCH i <knn> PARAMS 2 v aaaa DIALECT 2
+        FT.HYBRID i SEARCH * VSIM @v $v PARAMS 2 v aaaa
+        """,
+        element_weight=6,
+    ),
+    DataSet(
+        _texts,
+        constant="FT.SEARCH i absent",
+        bulk="""
+        FT.SEARCH i <phrase> | FT.SEARCH i w0 | FT.SEARCH i w1* SORTBY price | FT.SEARCH i * LIMIT 0 10000 HIGHLIGHT
+        FT.AGGREGATE i * GROUPBY 1 @city REDUCE AVG 1 @price | FT.AGGREGATE i * LOAD 1 @text WITHCURSOR
+        FT.PROFILE i SEARCH QUERY <phrase>
+        """,
+        element_weight=6,
     ),
     DataSet(
         _series,
@@ -299,6 +380,11 @@ DATA_SETS: Final = (
         TS.CREATERULE t sum AGGREGATION sum 10 <- TS.DELETERULE t sum | TS.GET sum LATEST | MEMORY USAGE t
         """,
         linear="TS.RANGE t - +",
+        bulk="""
+        TS.REVRANGE t - + AGGREGATION avg 60 | TS.MRANGE - + FILTER a=b | TS.MREVRANGE - + FILTER a=b
+        TS.DEL c 0 # <- COPY t c REPLACE
+        """,
+        element_weight=2,
     ),
     DataSet(
         _vectors,
@@ -307,6 +393,8 @@ DATA_SETS: Final = (
         VISMEMBER v m# | VRANDMEMBER v | VRANGE v [m# + 1 | VREM v m# <- VADD v VALUES 2 # 2 m# | MEMORY USAGE v
         """,
         linear="VSIM v ELE m1 <- VADD v VALUES 2 1 2 m1",
+        bulk="VRANDMEMBER v # | VRANGE v - + -1",
+        element_weight=6,
     ),
     DataSet(
         _sketches,
@@ -323,5 +411,6 @@ DATA_SETS: Final = (
         TDIGEST.RESET few
         """,
         linear="CF.COMPACT c | CMS.MERGE s 1 s | TOPK.LIST k",
+        element_weight=6,
     ),
 )
