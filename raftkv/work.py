@@ -40,6 +40,8 @@ class Limit:
         return LimitError(self.message.format(steps=self.units * self.unit_steps, units=self.units), code=self.code)
 
 
+ANNOUNCED_STEPS: Final = 100_000
+"""Work is announced in pieces of at least this size, so that a long read can give way. This has no effect on replay."""
 BYTES_PER_UNIT: Final = 32
 """In JSON and search, a unit is one visited value, or this much parsed or serialized text."""
 _CHECKED_BYTES: Final = 64 * 1024
@@ -114,17 +116,19 @@ class Payer(Protocol):
     work: list[WorkBudget] | None
 
     def require_memory(self, size: int) -> None: ...
+    def expect(self, steps: int) -> None: ...
 
 
 class WorkBudget:
     """Counts work against a limit."""
 
-    __slots__ = ("_ctx", "_produced", "left", "limit", "patterns")
+    __slots__ = ("_announce_below", "_ctx", "_produced", "left", "limit", "patterns")
 
     def __init__(self, limit: Limit, ctx: Payer | None) -> None:
         """``ctx`` is None for work that is local to a node, or that the caller charges itself."""
         self.limit, self.left = limit, limit.units
         self._ctx, self._produced = ctx, 0
+        self._announce_below = max(limit.units - ANNOUNCED_STEPS // limit.unit_steps, 0)
         self.patterns = _NO_PATTERNS
         """The regular expressions whose compilation has been paid for, whatever this node has cached."""
         if ctx is not None and ctx.work is not None:
@@ -133,10 +137,19 @@ class WorkBudget:
     def spend(self, units: int) -> None:
         """Count work. Raises LimitError if it does not fit."""
         self.left -= units
+        if self.left >= self._announce_below:
+            return
         if self.left < 0:
             if self.limit.is_prepaid:
                 self.left += units
             raise self.limit.error(self.version)
+        self._announce_below = max(self.left - ANNOUNCED_STEPS // self.limit.unit_steps, 0)
+        self.expect(max(units * self.limit.unit_steps, ANNOUNCED_STEPS))
+
+    def expect(self, steps: int) -> None:
+        """Announce work without counting it, as ``Context.expect`` does."""
+        if self._ctx is not None:
+            self._ctx.expect(steps)
 
     def produce(self, units: int, size: int = 0) -> None:
         """Like :meth:`spend`, for work whose result stays in memory: ``size`` bytes, or else ``unit_bytes`` each."""

@@ -39,7 +39,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.scripting import program
 from raftkv.versions import LATEST, V1
-from raftkv.work import UNLIMITED, Limit, WorkBudget
+from raftkv.work import ANNOUNCED_STEPS, UNLIMITED, Limit, WorkBudget
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Permit
@@ -221,6 +221,8 @@ class Context(msgspec.Struct, eq=False):
     """The user who has sent such a read."""
     opened_cursors: tuple[int, ...] = ()
     """The cursors that such a read has opened. They must be deleted if its replies are discarded."""
+    give_way: Callable[[Context, int], None] | None = None
+    """Moves such a read into another process, if it becomes long with the given number of further steps."""
     in_script: bool = False
     """Whether a script has called the command."""
     via_proxy: bool = False
@@ -281,6 +283,14 @@ class Context(msgspec.Struct, eq=False):
             self.watchdog = start_once
         return watchdog
 
+    def expect(self, steps: int) -> None:
+        """Call this before a read does much work that no budget counts. A rough estimate will do.
+
+        The call may raise, and the rest of the command may run in a forked child, where changes to caches are lost.
+        """
+        if self.give_way is not None and steps >= ANNOUNCED_STEPS:
+            self.give_way(self, steps)
+
     def require_memory(self, size: int) -> None:
         """Call this before a command allocates ``size`` bytes, and before it changes anything. Raises LimitError."""
         if size > 0 and (self.memory or self.keyspace.job_limits) and (memory := self.memory or new_budget(self)):
@@ -288,8 +298,10 @@ class Context(msgspec.Struct, eq=False):
 
     def require_elements(self, count: int, each: int = ELEMENT_BYTES, *, of: Sequence[Any] = ()) -> None:
         """Like :meth:`require_memory`, for ``count`` elements that a command unpacks from the collections ``of``."""
-        if count > UNCHECKED_ELEMENTS_MAX and (memory := self.memory or new_budget(self)):
-            memory.require_elements(count, each, of)
+        if count > UNCHECKED_ELEMENTS_MAX:
+            if memory := self.memory or new_budget(self):
+                memory.require_elements(count, each, of)
+            self.expect(count * each)
 
     def take_elements(self, count: int, each: int = ELEMENT_BYTES, *, of: Sequence[Any] = ()) -> None:
         """Like :meth:`require_elements`, for elements that the command removes, and that an undo log would keep."""

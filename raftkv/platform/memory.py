@@ -38,6 +38,11 @@ def peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (_KIB if IS_LINUX else 1)
 
 
+def faulted_bytes() -> int:
+    """Return a running total of the pages that this process has copied or first used. A forked child starts at 0."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt * resource.getpagesize()
+
+
 def usage(proc: Path = Path("/proc")) -> tuple[int, int, int]:
     """Return this process's resident memory, its peak, and the machine's memory."""
     try:

@@ -13,8 +13,8 @@ import select
 import signal
 import sys
 from collections.abc import Callable, Collection
-from contextlib import ExitStack
-from typing import Final, NamedTuple
+from contextlib import ExitStack, suppress
+from typing import Final, NamedTuple, NoReturn
 
 from raftkv.platform.processes import close_inherited, die_first_without_memory, die_with
 
@@ -44,16 +44,30 @@ def start(what: str, work: Callable[[], object], keep: Collection[int] = (), *, 
     ``keep`` lists the descriptors that the child needs, and ``what`` names the work in error messages. A child that
     never reads the parent's keyspace passes ``borrows=False`` to go without the loans of :data:`lenders`.
     """
+    if not (child := fork(keep, borrows=borrows, niceness=CHILD_NICENESS)):
+        exit_after(what, work)
+    return child
+
+
+def fork(keep: Collection[int], *, borrows: bool, niceness: int) -> int:
+    """Like :func:`start`, but return 0 in the child, which must end with :func:`exit_after`."""
     parent = os.getpid()
     with ExitStack() as stack:
         loans = []
         for lend in lenders if borrows else ():
             loans.append(lend())
             stack.callback(loans[-1].close)
-        child = os.fork()
-        if child == 0:
-            _work_and_exit(parent, what, work, keep, loans)
-    return child
+        if child := os.fork():
+            return child
+        stack.pop_all()
+    if status := _status_of("starting a child", lambda: _detach(parent, keep, loans, niceness)):
+        os._exit(status)
+    return 0
+
+
+def exit_after(what: str, work: Callable[[], object]) -> NoReturn:
+    """End this child once ``work`` has returned or raised."""
+    os._exit(_status_of(what, work))
 
 
 def exit_status(child: int) -> int | None:
@@ -69,27 +83,27 @@ def failure(status: int) -> OSError | None:
     return OSError(status, os.strerror(status)) if 0 < status < STATUS_OTHER else None
 
 
-def _work_and_exit(
-    parent: int, what: str, work: Callable[[], object], keep: Collection[int], loans: list[Loan]
-) -> None:
-    status = STATUS_OTHER
+def _detach(parent: int, keep: Collection[int], loans: list[Loan], niceness: int) -> None:
+    gc.disable()  # a collection would touch, and so copy, every page
+    signal.set_wakeup_fd(-1)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, signal.SIG_DFL)
+    die_with(parent)
+    die_first_without_memory()
+    close_inherited({*keep, *(loan.descriptor for loan in loans)})
+    for loan in loans:
+        loan.enter_child()
+    os.nice(niceness)
+
+
+def _status_of(what: str, work: Callable[[], object]) -> int:
     try:
-        gc.disable()  # a collection would touch, and so copy, every page
-        signal.set_wakeup_fd(-1)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, signal.SIG_DFL)
-        die_with(parent)
-        die_first_without_memory()
-        close_inherited({*keep, *(loan.descriptor for loan in loans)})
-        for loan in loans:
-            loan.enter_child()
-        os.nice(CHILD_NICENESS)
         work()
-        status = 0
     except OSError as error:  # the parent reports the error
-        status = error.errno or STATUS_OTHER
+        return error.errno or STATUS_OTHER
     except BaseException as error:  # noqa: BLE001 -- the child must not return into the event loop
-        if select.select([], [sys.stderr], [], 0)[1]:  # a stuck reader of stderr must not block the child
-            os.write(sys.stderr.fileno(), f"{what} failed: {error!r}\n".encode())
-    finally:
-        os._exit(status)
+        with suppress(BaseException):
+            if select.select([], [sys.stderr], [], 0)[1]:  # a stuck reader of stderr must not block the child
+                os.write(sys.stderr.fileno(), f"{what} failed: {error!r}\n".encode())
+        return STATUS_OTHER
+    return 0

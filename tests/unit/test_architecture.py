@@ -79,7 +79,7 @@ SERVER_MAY_IMPORT: Final = {
     "faults": "telemetry",
     "client_state": "telemetry analytics",
     "writes": "runtime telemetry client_state",
-    "reads": "telemetry client_state tier",
+    "reads": "runtime telemetry client_state tier",
     "tier": "runtime telemetry client_state writes disk memory",
     "disk": "runtime telemetry client_state memory",
     "redis_replicas": "runtime telemetry client_state",

@@ -11,7 +11,7 @@ from chaos.sim.cluster.node import Done, Node
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import encode_group, tick_group
 from raftkv.replicator import Applied, Replicator
-from raftkv.server.client_state import Accounting, Consistency, atomic_read
+from raftkv.server.client_state import Accounting, AtomicRead, Consistency
 from raftkv.server.reads import Readers
 from raftkv.server.tier import Prefetcher
 from raftkv.server.writes import LeaderTime
@@ -64,7 +64,7 @@ class ReadPath:
         """Run a client's read at the given consistency level. Any read barrier that it needs starts at once, without
         waiting to be batched with other reads.
         """
-        request = atomic_read([command], 0, lambda replies, error: done(replies[0] if replies else None, error))
+        request = AtomicRead([command], 0, lambda replies, error: done(replies[0] if replies else None, error))
         self.readers.of(consistency).add(request)
         while self._deferred:
             self._deferred.pop()()

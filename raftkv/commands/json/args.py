@@ -70,6 +70,8 @@ def serialize_metered(value: Any, work: WorkBudget, document: Document | None = 
     """Serialize a JSON value for a reply, and charge its size to the command's ``work`` budget. The charge is needed
     because a reply may repeat one large value many times. Giving its ``document`` saves measuring a value.
     """
+    if type(value) is list or type(value) is dict:
+        work.expect(100 * len(value))
     found = pieces.write(value, work.require) if document is None else document.write(value, work.require)
     work.produce(2 + len(found) // BYTES_PER_UNIT, text.PIECE_BYTES + text.REPLY_COPIES * len(found))
     return found

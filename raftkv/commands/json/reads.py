@@ -75,6 +75,8 @@ def text_at(document: Document, path: Path, work: WorkBudget) -> bytes | None:
     """Return the JSON.GET reply for one path, or None if a legacy path matches nothing."""
     if not path.segments:
         work.spend(1)
+        if not document.parsed_bytes:
+            work.expect(document.memory // 2)
         whole = document.text_within(work.require)
         work.produce(0, text.REPLY_COPIES * len(whole))
         work.charge(len(whole) // BYTES_PER_UNIT)  # so that a single document of any size can be read

@@ -144,6 +144,7 @@ def topk_list(ctx: Context, argv: Argv) -> Reply:
         raise module_error("WITHCOUNT keyword expected")
     value = existing(ctx, argv[1], TopK, _MISSING)
     ctx.charge(2 * len(value.heap), SKETCH)
+    ctx.expect(200 * len(value.heap))
     if len(argv) == 2:
         return [entry.item for entry in value.ranking()]
     return [part for entry in value.ranking() for part in (entry.item, entry.frequency)]

@@ -151,6 +151,7 @@ def vrandmember(ctx: Context, argv: Argv) -> Reply:
         return None if count is None else []
     if count is None:
         return vectors.names[random_draws.draw(ctx.rng, len(vectors))]
+    ctx.expect(300 * abs(min(count, len(vectors))))
     if count >= len(vectors):
         return list(vectors.names)
     drawn = [vectors.names[at] for at in random_draws.positions(ctx.rng, len(vectors), count)]
@@ -190,4 +191,6 @@ def vrange(ctx: Context, argv: Argv) -> Reply:
     if vectors is None:
         return []
     names = vectors.names.irange(low, high, (start.startswith(b"["), end.startswith(b"[")))
-    return list(names if count < 0 else islice(names, count))
+    found = list(names if count < 0 else islice(names, count))
+    ctx.expect(40 * len(found))  # for the encoding
+    return found

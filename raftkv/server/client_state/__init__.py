@@ -17,13 +17,13 @@ from raftkv.server.client_state.client import (
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
 from raftkv.server.client_state.memory import SMALL_BYTES, SOCKET_BYTES, ClientMemory
 from raftkv.server.client_state.observers import ContainedObserver
-from raftkv.server.client_state.refusals import is_stored, slot_of_reply, slot_of_result
+from raftkv.server.client_state.refusals import has_refusal, is_stored, slot_of_reply, slot_of_result
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
 from raftkv.server.client_state.requests import (
     SCRIPT_NAME,
+    AtomicRead,
     PendingGroup,
     PendingRequest,
-    atomic_read,
     by_group,
     complete_entry,
     encode_groups,
@@ -57,6 +57,7 @@ __all__ = [
     "SMALL_BYTES",
     "SOCKET_BYTES",
     "Accounting",
+    "AtomicRead",
     "BatchedConnection",
     "Client",
     "ClientMemory",
@@ -73,13 +74,13 @@ __all__ = [
     "SharedBatch",
     "SubscriptionType",
     "TrackingOptions",
-    "atomic_read",
     "by_group",
     "complete_entry",
     "completed",
     "describe_client",
     "encode_groups",
     "error_of",
+    "has_refusal",
     "is_stored",
     "may_hold_errors",
     "parse_consistency",

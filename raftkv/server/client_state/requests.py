@@ -33,6 +33,7 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.resolved import ResolvedCommand
 from raftkv.server.telemetry import containment
+from raftkv.util.callbacks import ignore
 
 SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
 """Finds scripts among commands that are not parsed. An argument that matches only costs some time."""
@@ -64,6 +65,8 @@ class PendingRequest:
     """Whether another node has forwarded the request. Only that node may retry it."""
     needs_reply = True
     """False if the sender can do without the result, because it also gets it in another way."""
+    may_give_way = True
+    """False if a read must be completed before another entry is applied."""
 
     def __init__(self, commands: list[Argv], raw: bytes | None, database: int) -> None:
         self.parsed: list[Argv] | None = commands
@@ -116,6 +119,9 @@ class PendingRequest:
     def is_first(self) -> bool:
         """Whether all earlier requests of the same sender have completed."""
         return True
+
+    def before_read(self) -> None:
+        """Note the state that a read is about to see. A long one is completed after further entries."""
 
     def complete(self, results: RowResults) -> None:
         """Deliver the result of each row."""
@@ -223,9 +229,27 @@ class PendingGroup(PendingRequest):
         self._done(None, error)
 
 
-def atomic_read(commands: list[Argv], database: int, done: Callable[[Any, RaftKVError | None], None]) -> PendingGroup:
-    """Return a request for the read path whose commands see one state. ``done`` gets the list of their replies."""
-    return PendingGroup(Group(TXN, database, len(commands), encode_commands(commands)), commands, 2, done)
+class AtomicRead(PendingGroup):
+    """A request for the read path whose commands see one state. ``done`` gets the list of their replies."""
+
+    __slots__ = ("_on_read", "may_give_way")
+
+    def __init__(
+        self,
+        commands: list[Argv],
+        database: int,
+        done: Callable[[Any, RaftKVError | None], None],
+        on_read: Callable[[], None] = ignore,
+    ) -> None:
+        super().__init__(Group(TXN, database, len(commands), encode_commands(commands)), commands, 2, done)
+        self._on_read, self.may_give_way = on_read, False
+
+    def allow_giving_way(self, proto: int, max_reply_bytes: int) -> None:
+        """Accept replies that come after further entries. They are then encoded already."""
+        self.may_give_way, self.proto, self.max_reply_bytes = True, proto, max_reply_bytes
+
+    def before_read(self) -> None:
+        self._on_read()
 
 
 def unreadable_response() -> UnknownOutcomeError:

@@ -77,7 +77,7 @@ class CachedReads:
                 is_tracked = options.opt_in  # the command itself runs only after the data commands
 
     def renew(self) -> None:
-        """Note that the commands have just read the state that the table follows, so earlier changes are in the replies."""
+        """Note that the commands now read the state that the table follows, so earlier changes are in the replies."""
         self._flight = self._tracker.begin(self._client)
 
     def finish(self, replies: bytes) -> bytes:

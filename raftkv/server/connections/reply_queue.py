@@ -140,10 +140,12 @@ class PendingPipeline(PendingRequest):
     def is_first(self) -> bool:
         return self._queue[0] is self
 
-    def complete(self, results: RowResults) -> None:
-        queue, result = self._queue, results[0]
+    def before_read(self) -> None:
         if self.cached_reads is not None and self.is_local_read:
             self.cached_reads.renew()
+
+    def complete(self, results: RowResults) -> None:
+        queue, result = self._queue, results[0]
         if type(result) is not bytes:
             if refusals := [error for _, error in result.errors if slot_of_result(error) is not None]:
                 queue.on_refusal(refusals[0])

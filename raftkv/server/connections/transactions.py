@@ -21,7 +21,7 @@ from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
 from raftkv.protocol.sizes import payload_bytes
 from raftkv.replicator import Applied
-from raftkv.server.client_state import CHANNEL, SHARD, ResolvedCommand, atomic_read
+from raftkv.server.client_state import CHANNEL, SHARD, AtomicRead, ResolvedCommand
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
 from raftkv.server.connections.admission import authorize, take_transaction
@@ -56,15 +56,21 @@ def watch(connection: Connection, resolved: ResolvedCommand) -> Reply:
     return PENDING
 
 
-def _read_atomically(connection: Connection, commands: list[Argv], done: Applied) -> None:
+def _read_atomically(connection: Connection, commands: list[Argv], done: Applied, *, is_all_data: bool) -> None:
+    def on_read() -> None:
+        if connection.cached_reads is not None:
+            connection.cached_reads.renew()
+
     def start(finished: Applied) -> None:
         def read(replies: Any, error: RaftKVError | None) -> None:
             finished(replies, error or next((reply for reply in replies if isinstance(reply, SlotError)), None))
 
         client = connection.client
-        request = atomic_read(commands, client.db, read)
+        request = AtomicRead(commands, client.db, read, on_read)
         if client.eventual:  # large replies may wait in a file, encoded for their client
             request.client, request.proto = client, client.proto
+        elif is_all_data:  # server commands run on completion, and must see the same state
+            request.allow_giving_way(client.proto, connection.output.max_reply_bytes)
         connection.dispatcher.send(READ, request)
 
     SlotFollower(connection, start, done, commands).run()
@@ -118,8 +124,6 @@ def exec_(connection: Connection, resolved: ResolvedCommand, run: SessionRequest
             connection.node.account.monitors.finished(client, [item.argv for item in queue])
         if result is not NIL_ARRAY:
             connection.node.account.record_transaction(client, client.db, data)
-        if reads_only and connection.cached_reads is not None:
-            connection.cached_reads.renew()
         if run is not None:
             result = run_reply(connection, result)
             if any(command.scope != "data" for command in commands):
@@ -136,7 +140,7 @@ def exec_(connection: Connection, resolved: ResolvedCommand, run: SessionRequest
         watches or run or publishes or any(command.write or command.name == "SELECT" for command in commands)
     )
     if reads_only:
-        _read_atomically(connection, data, done)
+        _read_atomically(connection, data, done, is_all_data=all(replicated))
     else:
         group = Group(TXN, client.db, len(data), encode_commands(data), watches, run)
         submit_group(connection, group, data, done)

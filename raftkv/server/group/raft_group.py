@@ -48,7 +48,7 @@ from raftkv.server.memory import (
 )
 from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardLinks, ShardRelay
-from raftkv.server.reads import Readers, ReplyPacer
+from raftkv.server.reads import LongReads, Readers, ReplyPacer
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
 from raftkv.server.shards import Memory, ShardService
@@ -139,6 +139,7 @@ class RaftGroup(Component):
         self.tier.prefetcher.attach(raft.replica, raft.advance)
         raft.replica.retention.is_tiered = lambda: self.tier.enabled
         self.cursors = Cursors(settings, self.memory, clock.monotonic)
+        self._long_reads = LongReads(machine, self.memory, self.cursors, process.metrics)
         self.readers = Readers(
             raft,
             machine,
@@ -151,6 +152,7 @@ class RaftGroup(Component):
             self.memory.may_build,
             self.cursors,
             ReplyPacer(process.clients, machine, clock.monotonic, self._loop.call_later),
+            self._long_reads,
         )
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(
@@ -211,6 +213,7 @@ class RaftGroup(Component):
             self._ticker,
             Periodic(self.tier.step),
             Periodic(self.readers.step),
+            self._long_reads,
             self.cursors,
             self.link_reports,
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),

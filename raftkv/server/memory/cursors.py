@@ -5,12 +5,16 @@ from __future__ import annotations
 import secrets
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from raftkv.config import Settings
 from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.server.memory.budget import MemoryBudget
 from raftkv.server.runtime import Component, GroupEvents
 
@@ -74,27 +78,43 @@ class Cursors(Component):
 
     def open_cursor(self, user: str, total: int, results: list[Reply], page_size: int, idle_ms: int) -> int:
         """Keep results, and return the ID of their cursor. Raises CommandError."""
+        while (number := secrets.randbits(_ID_BITS)) in self._cursors or not number:
+            pass
+        self._keep(number, _Cursor(user, total, results[::-1], page_size, idle_ms / 1000, 0.0, _size_of(results)))
+        return number
+
+    def export(self, numbers: tuple[int, ...]) -> bytes:
+        """Serialize the cursors that a forked child has opened."""
+        return encode_msgpack({number: self._cursors[number] for number in numbers if number in self._cursors})
+
+    def adopt(self, exported: bytes) -> tuple[int, ...]:
+        """Keep all of a child's cursors, or else none, and return their IDs. Raises CommandError."""
+        cursors = msgspec.msgpack.decode(exported, type=dict[int, _Cursor])
+        with ExitStack() as kept:
+            for number, cursor in cursors.items():
+                self._keep(number, cursor)
+                kept.callback(self.discard_cursor, number)
+            kept.pop_all()
+        return tuple(cursors)
+
+    def _keep(self, number: int, cursor: _Cursor) -> None:
         self.step()
-        memory, owners = self._memory, Counter(cursor.user for cursor in self._cursors.values())
-        if len(self._cursors) >= CURSORS_MAX or owners[user] >= USER_CURSORS_MAX:
+        memory, owners = self._memory, Counter(other.user for other in self._cursors.values())
+        if len(self._cursors) >= CURSORS_MAX or owners[cursor.user] >= USER_CURSORS_MAX:
             raise module_error(
                 f"Too many cursors allocated: a node keeps {USER_CURSORS_MAX} for one user and {CURSORS_MAX} in all; "
                 "read them to the end, or delete them with FT.CURSOR DEL"
             )
         limit = memory.limit or memory.tier_limit
         room = min(BYTES_MAX, limit // MEMORY_SHARE if limit else BYTES_MAX) - memory.cursor_bytes
-        if (size := _size_of(results)) > room:
+        if (size := cursor.size) > room:
             raise CommandError(
                 f"this cursor needs {size} bytes, and {max(room, 0)} are left for cursors; load fewer fields or rows, "
                 "or delete other cursors",
                 code="OOM",
             )
-        while (number := secrets.randbits(_ID_BITS)) in self._cursors or not number:
-            pass
-        idle_s = idle_ms / 1000
-        self._cursors[number] = _Cursor(user, total, results[::-1], page_size, idle_s, self.monotonic() + idle_s, size)
+        self._cursors[number], cursor.expires_at = cursor, self.monotonic() + cursor.idle_s
         memory.cursor_bytes += size
-        return number
 
     def read(self, user: str, number: int, page_size: int | None) -> tuple[int, list[Reply], int]:
         """Return the total, the next page, and the cursor's ID or 0 after the last page. Raises CommandError."""

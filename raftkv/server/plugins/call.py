@@ -32,10 +32,10 @@ from raftkv.server.access import AccessControl
 from raftkv.server.client_state import (
     LINEARIZABLE,
     Accounting,
+    AtomicRead,
     Client,
     PendingGroup,
     ResolvedCommand,
-    atomic_read,
     completed,
     error_of,
 )
@@ -122,7 +122,7 @@ class Attempt:
             self._watched_from = await self._watch()
         reader = node.readers.of(LINEARIZABLE)
         reply: Any = await completed(
-            lambda done: reader.add(atomic_read([read.argv], client.db, partial(_encode_read, node.settings, done)))
+            lambda done: reader.add(AtomicRead([read.argv], client.db, partial(_encode_read, node.settings, done)))
         )
         return bytes(reply)
 

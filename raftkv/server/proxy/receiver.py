@@ -19,7 +19,15 @@ from raftkv.machine.sessions import ANONYMOUS, CLOSE, RENEW, SESSIONS, SessionEr
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.rules import versioned
-from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, atomic_read, resolve
+from raftkv.server.client_state import (
+    LINEARIZABLE,
+    AtomicRead,
+    PendingGroup,
+    PendingRequest,
+    ResolvedCommand,
+    error_of,
+    resolve,
+)
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.slots import orders_pipelines
 from raftkv.server.connections import (
@@ -297,26 +305,30 @@ class UpstreamReceiver(Dispatcher):
             consumed = super()._route_data(resolved, commands, at, raw)
             self._watch_proxy(resolved)
             return consumed
-        self.connection.reader.add(
-            atomic_read([resolved.argv], self.client.db, self.connection.defer_reply(resolved, self._with_slots))
-        )
+        self._survey(resolved)
         return 1
 
     def _watch_proxy(self, resolved: ResolvedCommand) -> None:
         if self._proxy.run_id and self.client.blocked_command is not None and resolved.command.write:
             self._pool.heartbeats.watch(self._proxy.run_id, self._withdraw)
 
-    def _with_slots(self, replies: list[Reply]) -> Reply:
-        """Add the ranges of slots that this shard owns, and 1 if the database has placement rules. No entry is applied
-        between the read and this call.
-        """
-        state, (reply,) = self.node.machine.shards, replies
-        if isinstance(reply, RaftKVError):
-            return reply
-        ranges = [[item.first, item.last] for item in state.map.ranges() if item.shard == state.directory_number]
-        return (
-            [ranges, reply, 1] if self.node.machine.keyspace.placement.prefixes_in(self.client.db) else [ranges, reply]
-        )
+    def _survey(self, resolved: ResolvedCommand) -> None:
+        """Run a read. Add the ranges of slots that this shard owns at that time, and 1 if the database has placement rules."""
+        machine, database, answer = self.node.machine, self.client.db, list[Reply]()
+
+        def note_slots() -> None:
+            state = machine.shards
+            ranges = [[item.first, item.last] for item in state.map.ranges() if item.shard == state.directory_number]
+            answer[:] = [ranges, None, 1] if machine.keyspace.placement.prefixes_in(database) else [ranges, None]
+
+        def with_slots(replies: list[Reply]) -> Reply:
+            answer[1] = replies[0]
+            return error_of(replies[0]) or answer
+
+        note_slots()  # the reader of an eventual database does not call it
+        request = AtomicRead([resolved.argv], database, self.connection.defer_reply(resolved, with_slots), note_slots)
+        request.allow_giving_way(self.client.proto, self.connection.output.max_reply_bytes)
+        self.connection.reader.add(request)
 
 
 def _is_failure(command: Command, value: Reply) -> bool:

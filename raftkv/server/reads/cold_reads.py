@@ -39,6 +39,8 @@ periodic step handles the remainder.
 
 Rerun: TypeAlias = Callable[[list["PendingRequest"], RaftKVError | None], None]
 """Runs requests that have already passed their gate, or fails them with the error."""
+RunWhole: TypeAlias = Callable[[], tuple[RowResults, int]]
+"""Runs a request as :meth:`Runner.run_rows` does."""
 RunSlice: TypeAlias = Callable[[int], tuple[RowResults, int]]
 """Runs up to this many commands of a request, and makes the rest a request of its own."""
 
@@ -128,9 +130,9 @@ class ColdReads:
         return wait is not None
 
     def run(
-        self, context: Context, request: PendingRequest, rerun: Rerun, run_slice: RunSlice | None = None
+        self, context: Context, request: PendingRequest, rerun: Rerun, run_whole: RunWhole, run_slice: RunSlice | None
     ) -> tuple[RowResults, int] | None:
-        """Run a request as :meth:`Runner.run_rows` does, or return None and pass it to ``rerun`` after a fetch."""
+        """Run a request, or return None and pass it to ``rerun`` after a fetch."""
         machine, raw = self._machine, request.raw or b""
         wait = self._resumed
         if wait is None or wait.request is not request or not wait.is_due:
@@ -139,9 +141,7 @@ class ColdReads:
             ahead = PACED_SLICE_BYTES if run_slice else SLICE_BYTES
             end, count = keys.add_commands(request.database, raw, ahead if _may_slice(request) else UNLIMITED)
             if not keys.size:
-                return (
-                    run_slice(request.count) if run_slice else machine.runner.run_rows(context, request, writes=False)
-                )
+                return run_slice(request.count) if run_slice else run_whole()
             wait = _Wait(request, rerun)
             wait.end, wait.count = end, count
         else:
@@ -161,7 +161,7 @@ class ColdReads:
             if run_slice and not wait.start:
                 return run_slice(wait.count)
             if len(commands) == len(raw):
-                return machine.runner.run_rows(context, request, writes=False)
+                return run_whole()
             part = machine.runner.run_encoded(context, commands, wait.count, request.proto, room, writes=False)
             wait.parts.append(part)
             wait.size += part.size

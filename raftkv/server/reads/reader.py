@@ -16,15 +16,16 @@ from raftkv.commands.registry import Context, ReadingNode
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.results import RowResults, encode_replies
+from raftkv.machine.results import EncodedReplies, RowResults, encode_replies
 from raftkv.machine.runner import parse_short
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, PendingRequest, SharedBatch
-from raftkv.server.reads.cold_reads import ColdReads, Rerun, RunSlice
+from raftkv.server.reads.cold_reads import ColdReads, Rerun, RunSlice, RunWhole
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.index_builder import IndexBuilder
+from raftkv.server.reads.long_reads import NEVER_FORK, Finished, LongReads, Outcome, Suspended
 from raftkv.server.reads.pacing import ReplyPacer
 from raftkv.server.telemetry import containment
 
@@ -51,6 +52,7 @@ class Readers:
         may_build: Callable[[bool], bool] = lambda _is_new: True,
         node: ReadingNode | None = None,
         pacer: ReplyPacer | None = None,
+        long_reads: LongReads | None = None,
     ) -> None:
         """Without a ``prefetcher``, reads load cold values synchronously. ``next_turn`` schedules the steps of index
         builds; without it, a read finishes the build that it needs synchronously. ``may_build`` pauses them.
@@ -61,7 +63,7 @@ class Readers:
         self._builder = builder
 
         def make(consistency: Consistency) -> Reader:
-            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder, node, pacer)
+            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder, node, pacer, long_reads)
 
         self._make = make
         self.linearizable = make(LINEARIZABLE)
@@ -99,8 +101,9 @@ class Reader:
         builder: IndexBuilder | None = None,
         node: ReadingNode | None = None,
         pacer: ReplyPacer | None = None,
+        long_reads: LongReads | None = None,
     ) -> None:
-        self._node = node
+        self._node, self._long_reads = node, long_reads
         self._pacer, self._gates = pacer, gates
         self._cold = cold
         self._builder = builder
@@ -118,7 +121,11 @@ class Reader:
         the log's time has advanced.
         """
         self._held: dict[PendingRequest, list[PendingRequest]] = {}
-        """Each read that waits for an index to be built or for its client to read, with the later reads of its client."""
+        """Each read that waits for an index, a child or its client, with the later reads of that client."""
+        self._outcomes: dict[PendingRequest, Outcome] = {}
+        """How each long read goes on when it next has its turn."""
+        self._suspended: Suspended | None = None
+        """Set if :meth:`_run_shared` has stopped at a long read."""
 
     def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
@@ -142,6 +149,7 @@ class Reader:
     def _ready(self, requests: list[PendingRequest], started: float, now_ms: int, error: RaftKVError | None) -> None:
         if error is not None:
             for request in requests:
+                self._outcomes.pop(request, None)
                 request.fail(error)
             self._account.record_requests(requests, started)
             return
@@ -169,6 +177,9 @@ class Reader:
             else:
                 rows = [*request.split()]
                 finished += rows[:done]
+                suspended, self._suspended = self._suspended, None
+                if suspended is not None:
+                    self._follow(rows.pop(done), suspended, self._rerun(started, now_ms), {})
                 separate += rows[done:]
         if separate:
             ahead: list[PendingRequest] = []
@@ -240,11 +251,15 @@ class Reader:
                 continue
             context.db_index, context.user = request.database, "" if client is None else client.user
             context.opened_cursors, count, run_slice = (), request.count, None
-            if pacer is not None and (own := pacer.divisible(request)) is not None:
+            if pacer is not None and request not in self._outcomes and (own := pacer.divisible(request)) is not None:
                 request, run_slice = own, partial(pacer.run_slice, context, own)
             try:
                 if (found := self._execute(context, request, cold, rerun, run_slice)) is None:
                     continue
+            except Suspended as suspended:
+                _discard_effects(context)
+                self._follow(request, suspended, rerun, held)
+                continue
             except Exception as error:  # noqa: BLE001 -- fails this request only
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
                 _abandon([request], error)
@@ -252,15 +267,13 @@ class Reader:
                 continue
             if request.count < count:  # it was cut
                 requests.append(next(iter(request.successors())))
-            index, context.awaited_index = context.awaited_index, None
             if keyspace.observed_expiry_ms > machine.stamp_ms:
-                keyspace.observed_expiry_ms = 0
-                _discard_cursors(context)
+                _discard_effects(context)
                 ahead.append(request)
                 behind.update(request.successors())
                 continue
-            if index is not None:
-                _discard_cursors(context)
+            if (index := context.awaited_index) is not None:
+                _discard_effects(context)
                 assert self._builder is not None
                 self._builder.wait(index, self._hold(request, rerun, held))
                 continue
@@ -286,9 +299,34 @@ class Reader:
     ) -> tuple[RowResults, int] | None:
         if request.raw is None:
             request.raw = encode_commands(request.commands)
-        if cold is not None:
-            return cold.run(context, request, rerun, run_slice)
-        return run_slice(request.count) if run_slice else self._machine.runner.run_rows(context, request, writes=False)
+        if isinstance(outcome := self._outcomes.pop(request, 1.0), Finished):
+            context.opened_cursors = outcome.cursors
+            context.keyspace.observed_expiry_ms = self._machine.stamp_ms + 1 if outcome.summary.is_early else 0
+            return outcome.results(request)
+        request.before_read()
+        run: RunWhole = partial(self._machine.runner.run_rows, context, request, writes=False)
+        if self._long_reads is not None and request.may_give_way:
+            run = partial(self._long_reads.run, context, request, request.raw, run, outcome)
+        if cold is None or outcome == NEVER_FORK:  # after a fetch, it would fork and fail again
+            return run_slice(request.count) if run_slice else run()
+        return cold.run(context, request, rerun, run, run_slice)
+
+    def _follow(
+        self,
+        request: PendingRequest,
+        suspended: Suspended,
+        rerun: Rerun,
+        held: dict[PendingRequest, list[PendingRequest]],
+    ) -> None:
+        """Hold a long read until its child has finished, or until it can have one."""
+        resume = self._hold(request, rerun, held)
+
+        def done(outcome: Outcome) -> None:
+            self._outcomes[request] = outcome
+            self._gates.await_valid_state(resume)
+
+        assert self._long_reads is not None
+        self._long_reads.follow(suspended.child, done)
 
     def _hold(
         self, request: PendingRequest, rerun: Rerun, held: dict[PendingRequest, list[PendingRequest]]
@@ -326,21 +364,29 @@ class Reader:
         machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
         size, missed, room = 0, 0, batch.max_reply_bytes
         is_paced = self._pacer is not None and self._pacer.is_needed
+        long_reads = self._long_reads
+
+        def run() -> EncodedReplies:
+            parsed = parse_short(raw, count)
+            return machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
+
         while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
             context.user, context.opened_cursors = batch.socket_states[row].owner.client.user, ()
             raw, count = batch.rows[row], batch.sizes[row]
             if is_paced and (count > 1 or batch.socket_states[row].owner.client.is_relayed):
                 break
             try:
-                parsed = parse_short(raw, count)
-                result = machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
+                result = run() if long_reads is None else long_reads.run(context, batch, raw, run)
+            except Suspended as suspended:
+                _discard_effects(context)
+                self._suspended = suspended.with_traceback(None)
+                break
             except Exception as error:  # noqa: BLE001 -- fails this row only
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
                 containment.handle("read", error)
                 result = encode_replies(parse_commands(raw), [InternalError()] * count, batch.proto, room)
             if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
-                keyspace.observed_expiry_ms, context.awaited_index = 0, None
-                _discard_cursors(context)
+                _discard_effects(context)
                 break
             replies.append(result.as_row(room))
             size += result.size
@@ -348,8 +394,9 @@ class Reader:
         return missed
 
 
-def _discard_cursors(context: Context) -> None:
-    """Delete the cursors of a read that will run again."""
+def _discard_effects(context: Context) -> None:
+    """Forget what a read has noted, and delete its cursors, because it will run again or elsewhere."""
+    context.keyspace.observed_expiry_ms, context.awaited_index = 0, None
     if context.node is not None:
         for number in context.opened_cursors:
             context.node.discard_cursor(number)

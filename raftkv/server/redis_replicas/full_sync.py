@@ -17,9 +17,8 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.rdb_export import export_rdb
 from raftkv.replicator import Replicator
 from raftkv.server.client_state import Client, ReplicaOptions, completed
-from raftkv.server.redis_replicas.child import ChildOutput
 from raftkv.server.redis_replicas.stream import CHUNK_BYTES, ReplicaStream
-from raftkv.server.runtime import Component, GroupEvents
+from raftkv.server.runtime import ChildOutput, Component, GroupEvents
 from raftkv.server.telemetry import Logger, contain, containment
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb.writer import Modules
@@ -127,7 +126,7 @@ class RedisReplicas(Component):
         # Do not yield to the event loop between the fork and the start of change tracking, or changes would be lost.
         sized = not options.eof
         try:
-            child = ChildOutput("a full sync to a Redis replica", lambda: self._write(options, sized=sized))
+            child = ChildOutput.of("a full sync to a Redis replica", lambda: self._write(options, sized=sized))
         except OSError as error:
             raise CommandError(f"cannot fork a process for the full sync: {error.strerror}") from error
         if not options.rdb_only:

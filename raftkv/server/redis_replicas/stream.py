@@ -20,7 +20,7 @@ from raftkv.errors import LimitError
 from raftkv.fast import ColdValue
 from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state import Client
-from raftkv.server.redis_replicas.child import ChildOutput
+from raftkv.server.runtime import ChildOutput
 from raftkv.server.telemetry import read_resident_bytes
 from raftkv.store.cold import is_cold, read_through
 from raftkv.store.expiring_hash import ExpiringHash
@@ -147,7 +147,7 @@ class ReplicaStream:
         databases, began = self._keyspace().databases, self._monotonic()
         has_cold = any(is_cold(databases[number].stored(key)) for number, key in self._large)
         try:
-            child = ChildOutput("sending large values to a Redis replica", self._large_commands, borrows=has_cold)
+            child = ChildOutput.of("sending large values to a Redis replica", self._large_commands, borrows=has_cold)
         except OSError as error:
             raise ChildProcessError(f"cannot fork: {error.strerror}") from error
         paused_s = self._monotonic() - began

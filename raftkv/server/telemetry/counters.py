@@ -210,6 +210,7 @@ class Metrics:
         "evicted_clients",
         "grpc_calls",
         "idle_clients_closed",
+        "long_reads",
         "plugin_fuel",
         "plugin_runs",
         "protocol_errors",
@@ -232,6 +233,7 @@ class Metrics:
         self.commands_moved = 0
         self.plugin_runs = dict.fromkeys(("ok", "error", "conflict"), 0)
         self.plugin_fuel = 0
+        self.long_reads = dict.fromkeys(("forked", "blocking"), 0)
         self.protocol_errors = 0
         self.auth_failures = 0
         self.access_denied = 0
@@ -350,7 +352,7 @@ class Metrics:
         self.bytes_in = self.bytes_out = self.commands_forwarded = self.commands_moved = 0
         self.access_denied = self.evicted_clients = 0
         self.protocol_errors = self.auth_failures = self.slow_readers_closed = self.idle_clients_closed = 0
-        self.snapshots_failed = 0
+        self.snapshots_failed, self.long_reads = 0, dict.fromkeys(self.long_reads, 0)
         for histogram in (self.batch_commands, self.batch_bytes, self.apply_seconds, self.snapshot_seconds):
             histogram.reset()
         with self._fsync_lock:

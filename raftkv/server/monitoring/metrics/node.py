@@ -74,6 +74,13 @@ def connections_metrics() -> tuple[Metric, ...]:
             unlabeled(lambda s: s.metrics.slow_readers_closed),
         ),
         Metric(
+            "raftkv_long_reads_total",
+            "counter",
+            "Long reads by mode: forked (finished in a child process) or blocking (other clients had to wait).",
+            lambda s: [((mode,), count) for mode, count in s.metrics.long_reads.items()],
+            ("mode",),
+        ),
+        Metric(
             "raftkv_evicted_clients_total",
             "counter",
             "Clients disconnected because the buffers of all clients together exceeded maxmemory_clients.",

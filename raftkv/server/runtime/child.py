@@ -1,4 +1,4 @@
-"""Serializes data for a Redis replica in a forked child, which sees the state at the time of the fork.
+"""Receives the output of a forked child, which sees the state at the time of the fork.
 
 The child writes only as fast as the parent reads, so neither holds more than a chunk.
 """
@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Iterable
-from typing import Final, Self
+from typing import Final, NoReturn, Self
 
 from raftkv.util import forked
 
@@ -21,23 +21,40 @@ _REAP_S: Final = 0.1
 class ChildOutput:
     """The bytes that a forked child generates. Leaving the ``with`` block kills a child that is still running."""
 
-    def __init__(self, what: str, chunks: Callable[[], Iterable[bytes]], *, borrows: bool = True) -> None:
-        """Fork at once, as :func:`raftkv.util.forked.start` does. Raises OSError."""
+    def __init__(self, *, borrows: bool = True, niceness: int = 0) -> None:
+        """Fork, and return in both processes. The child must end with :meth:`send`. Raises OSError."""
+        self._status: int | None = None
+        self._socket, child_end = socket.socketpair()
+        self._socket.setblocking(False)
+        self._into = child_end.detach()
+        try:
+            self._child = forked.fork({self._into}, borrows=borrows, niceness=niceness)
+        except OSError:
+            self._socket.close()
+            os.close(self._into)
+            raise
+        if self._child:
+            os.close(self._into)
+
+    @classmethod
+    def of(cls, what: str, chunks: Callable[[], Iterable[bytes]], *, borrows: bool = True) -> Self:
+        """Generate ``chunks`` in the background, as :func:`raftkv.util.forked.start` does. Raises OSError."""
+        if (child := cls(borrows=borrows, niceness=forked.CHILD_NICENESS)).is_this_process:
+            child.send(what, chunks)
+        return child
+
+    @property
+    def is_this_process(self) -> bool:
+        return not self._child
+
+    def send(self, what: str, chunks: Callable[[], Iterable[bytes]]) -> NoReturn:
+        """Write the child's output, and exit."""
 
         def write() -> None:
-            with os.fdopen(into, "wb") as file:
+            with os.fdopen(self._into, "wb") as file:
                 file.writelines(chunks())
 
-        self._socket, child_end = socket.socketpair()
-        with child_end:
-            into = child_end.fileno()
-            try:
-                self._child = forked.start(what, write, {into}, borrows=borrows)
-            except OSError:
-                self._socket.close()
-                raise
-        self._socket.setblocking(False)
-        self._status: int | None = None
+        forked.exit_after(what, write)
 
     async def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or none after the last. Raises ChildProcessError if the child has failed."""
@@ -56,7 +73,7 @@ class ChildOutput:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._kill()
+        self.kill()
         self._socket.close()
 
     def _has_exited(self) -> bool:
@@ -64,7 +81,8 @@ class ChildOutput:
             self._status = forked.exit_status(self._child)
         return self._status is not None
 
-    def _kill(self) -> None:
+    def kill(self) -> None:
+        """End the child if it still runs, and reap it later."""
         if not self._has_exited():
             os.kill(self._child, signal.SIGKILL)
-            asyncio.get_running_loop().call_later(_REAP_S, self._kill)
+            asyncio.get_running_loop().call_later(_REAP_S, self.kill)
