@@ -132,6 +132,7 @@ PEER_MESSAGES: Final = {
     b"P": since(V3),  # pub/sub
     b"M": since(V3),  # memory reports
     b"L": since(V11),  # link reports
+    b"I": since(V11),  # the interests of watchers
 }
 """The members that may be sent a message of the server, by its first byte. An older one would close the link."""
 

@@ -6,7 +6,7 @@ The stream depends on the log alone, so every replica, and any later replay of t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from msgspec.structs import astuple
@@ -113,6 +113,9 @@ class InterestIndex(Generic[T]):
         for length in self._lengths:
             found.update(self._subscribers.get((database, key[:length], True), ()))
         return found
+
+    def __iter__(self) -> Iterator[Interest]:
+        return map(Interest._make, self._subscribers)
 
     def covers(self, database: int) -> bool:
         """Return whether any subscription is to keys of ``database``."""

@@ -363,6 +363,7 @@ class RaftGroup(Component):
         self.memory.resident_bytes = read_resident_bytes()
         self._process.clients.tracking_bytes_max = share = table_share(self.memory.spare_bytes)
         self.pubsub.limit_memory(share, self.raft.links.unsent_bytes)
+        self.watch_service.limit_memory(share)
 
     def _lacks_memory(self) -> bool:
         """Measure afresh, because an incoming snapshot fills the RAM between two steps."""

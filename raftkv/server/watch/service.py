@@ -4,7 +4,7 @@ Each message contains all the changes of one log entry, so a client can resume o
 message. The stream never has gaps: if this node cannot deliver the next change, it ends the watch.
 
 A watcher that starts in the past waits for the next replay, which serves all watchers waiting at that time. Changes
-applied during the replay are buffered and sent after it.
+applied during the replay are buffered and sent after it. A recent past is replayed from the backlog instead of the log.
 
 A shard streams its own keys only. A watcher that follows moves gets a marker whenever slots arrive or leave; the client
 merges the shards' streams by them. Any other watch ends when one of its keys may have left, instead of falling silent.
@@ -17,21 +17,26 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
+
+import msgspec
 
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError
-from raftkv.machine.changes import Change, ChangeCollector, Entry, Interest, InterestIndex, Marker
+from raftkv.errors import BusyError, CommandError, NoLeaderError, ProtocolError, RaftKVError
+from raftkv.machine.changes import FILTERED_MAX, Change, ChangeCollector, Entry, Interest, InterestIndex, Marker
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Handover
 from raftkv.offline.replay import ReplayBase
 from raftkv.protocol.change_merge import RULES
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push
+from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import Client, ContainedObserver
-from raftkv.server.runtime import Component
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import contain
+from raftkv.server.watch.backlog import BYTES_MAX, Backlog
 from raftkv.server.watch.log_replayer import LogReplayer
 from raftkv.store.placement import Placement
 
@@ -43,6 +48,9 @@ STUCK_S: Final = 5.0
 """A client that reads nothing for this long during a replay is disconnected, because it delays the other watchers."""
 CHANGE_BYTES: Final = 100
 """An upper bound on the size of a change in a message, excluding its key and value."""
+INTERESTS_MARK: Final = b"I"
+"""The type prefix of a peer message that lists what the sender's clients watch."""
+_SHARED_NAME_BYTES_MAX: Final = 512
 
 
 class ShardedError(CommandError):
@@ -99,6 +107,14 @@ class WatchService(Component):
         """Whether a change may have been missed."""
         self._replays: asyncio.Task[None] | None = None
         self._progress_at = self._leader_seen_at = 0.0
+        self._backlog = Backlog(machine)
+
+    def attach(self, events: GroupEvents) -> None:
+        events.messages.register(INTERESTS_MARK, self._on_interests)
+        events.disputed.subscribe(self._backlog.clear)
+
+    def limit_memory(self, size: int) -> None:
+        self._backlog.bytes_max = min(size, BYTES_MAX)
 
     def apply_settings(self, settings: Settings) -> None:
         self._settings = settings
@@ -116,15 +132,16 @@ class WatchService(Component):
 
         Return the index of the entry just before the starting one. Call this after a read barrier.
         """
+        interests = frozenset(interests)
         if first is None:
             first = self._applied + 1
         elif first > self._applied + 1:
             raise CommandError(f"the log ends with entry {self._applied}: FROM {first} is not an index of this cluster")
-        elif first <= self._applied:
+        elif first <= self._applied and not self._backlog.covers(interests, first - 1):
             await self._replayer.find_base(first)
         if client.deselected:  # since the command was admitted
             raise CommandError(client.deselected)
-        watcher = Watcher(client, frozenset(interests), first - 1, follows_moves, is_live=first > self._applied)
+        watcher = Watcher(client, interests, first - 1, follows_moves, is_live=first > self._applied)
         watcher.predates_shards = self._machine.shards.number is None
         self._watchers[client.id], client.is_watcher = watcher, True
         client.on_close(self, self.forget, on_reset=True)
@@ -260,7 +277,10 @@ class WatchService(Component):
         now = self._monotonic()
         if self._raft.leader_id:
             self._leader_seen_at = now
-        if not self._watchers or now < self._progress_at:
+        if now < self._progress_at:
+            return
+        self._share_interests(now)
+        if not self._watchers:
             return
         self._progress_at = now + PROGRESS_S
         self._deliver_pending()
@@ -273,12 +293,28 @@ class WatchService(Component):
             self._end(finished, CommandError("this shard was removed, and will have no more changes", code="RETIRED"))
 
     # ------------------------------------------------------------ replay
+    def _share_interests(self, now: float) -> None:
+        own = [item for item in islice(self._interests, FILTERED_MAX) if len(item.name) <= _SHARED_NAME_BYTES_MAX]
+        self._backlog.follow(own, now)
+        for peer in self._raft.replica.core.other_members if own else ():
+            self._raft.send_application(peer, INTERESTS_MARK + encode_msgpack(own))
+
+    def _on_interests(self, _peer: str, data: bytes) -> None:
+        try:
+            interests = msgspec.msgpack.decode(data[len(INTERESTS_MARK) :], type=list[Interest])
+        except msgspec.DecodeError as error:
+            raise ProtocolError(f"the interests of watchers cannot be read: {error}") from None
+        self._backlog.follow(interests, self._monotonic())
+
     async def _replay_all(self) -> None:
         with contain("listener", self._fail_all):
             await self._catch_up()
 
     async def _catch_up(self) -> None:
         while behind := [watcher for watcher in self._watchers.values() if not watcher.is_live]:
+            if recent := [watcher for watcher in behind if self._backlog.covers(watcher.interests, watcher.sent_index)]:
+                await self._replay(None, min(watcher.sent_index for watcher in recent) + 1, recent)
+                continue
             oldest = min(watcher.sent_index for watcher in behind)
             try:
                 base = await self._replayer.find_base(oldest + 1)
@@ -290,7 +326,7 @@ class WatchService(Component):
             except RaftKVError as error:
                 self._end(behind, BusyError(f"the replay failed: {error.message}; resume on another node"))
 
-    async def _replay(self, base: ReplayBase, first: int, watchers: list[Watcher]) -> None:
+    async def _replay(self, base: ReplayBase | None, first: int, watchers: list[Watcher]) -> None:
         self._deliver_pending()
         last, starts = self._applied, {watcher: watcher.sent_index for watcher in watchers}
         interests: InterestIndex[Watcher] = InterestIndex()
@@ -298,7 +334,10 @@ class WatchService(Component):
             watcher.buffered = bytearray()
             interests.add(watcher, watcher.interests)
         wanted = [*{interest for watcher in watchers for interest in watcher.interests}]
-        replay = self._replayer.changes(base, first, last, wanted, is_added_shard=bool(self._machine.shards.number))
+        if base is None:
+            replay = self._backlog.changes(first, last)
+        else:
+            replay = self._replayer.changes(base, first, last, wanted, is_added_shard=bool(self._machine.shards.number))
         async with aclosing(replay) as found:
             async for index, entry in found:
                 for watcher, own in _by_watcher(interests, watchers, index, entry, self._machine).items():

@@ -15,6 +15,7 @@ from chaos.patches import Patch
 from raftkv.client import AsyncRaftKV, ClosedError, RaftKV, ResponseError
 from raftkv.errors import NoLeaderError
 from tests.injected import bugs
+from tests.injected.watches import replay_only_the_backlog, replay_only_the_log
 from tests.integration.wire import OK, Wire
 from tests.repetition import in_soak
 
@@ -114,7 +115,9 @@ def test_history_reaches_back_as_far_as_log_and_archive(make_cluster, tmp_path, 
     archive = (
         {"archive_dir": tmp_path / "archive", "archive_file_bytes": "4kb", "archive_file_s": 1} if archives else {}
     )
-    cluster = make_cluster(1, segment_bytes="1mb", **archive)
+    cluster = make_cluster(1, start=False, segment_bytes="1mb", **archive)
+    cluster.start_patched(0, Patch.of(replay_only_the_log))
+    cluster.wait_founded()
     with RaftKV(cluster.addresses) as client, client.changes(prefix="p:") as live:
         start, seen = live.index, []
 
@@ -204,3 +207,32 @@ def test_node_that_halts_within_an_entry_sends_no_part_of_it(make_cluster):
         for words in ("MULTI", "INCR k", "LCS a b", "INCR k", "EXEC"):
             writer.do(*words.split())
         assert next_message(wire)[0] == b"unwatched"
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_watch_survives_its_node_without_a_replay_of_the_log(make_sharded, shards):
+    sharded = make_sharded(0, 3, fsync="no")
+    for _ in range(shards):
+        sharded.prepare().patches.update(dict.fromkeys(range(3), Patch.of(replay_only_the_backlog)))
+    sharded.start(shards)
+    cluster = sharded[sharded.owner("n") if shards > 1 else 0]
+    with (
+        RaftKV(sharded.addresses, deadline_s=60) as client,
+        RaftKV(sharded.addresses, client_name="watcher", deadline_s=60) as watcher,
+        watcher.changes("n") as changes,
+    ):
+
+        def can_resume(node, index):
+            with cluster.connect(node) as connection:
+                connection.request("HELLO", 3)
+                return "TOOOLD" not in str(connection.call("RAFT.WATCH", "KEY", "n", "FROM", index, "MOVES"))
+
+        def all_have_a_backlog():
+            client.incr("n")
+            index = next(changes).index
+            return all(can_resume(node, index) for node in range(3))
+
+        wait_until(all_have_a_backlog, "the members have heard of the watch")
+        cluster.kill(watcher_node(cluster))
+        written = [client.incr("n") for _ in range(20)]
+        assert [int(change.value) for change in islice(changes, 20)] == written
