@@ -15,6 +15,7 @@
 * :func:`read_groups` decodes the common parts of a log entry;
 * :func:`split_replies` and :func:`decode_scalars` take encoded replies apart, :func:`total_length` measures them, and
   :func:`encode_reply` encodes the reply of a Python handler;
+* :func:`measure_payload` and :func:`encode_parts` measure and encode replies of any length;
 * :func:`split_by_shard` and :func:`merge_replies` divide a pipeline among shards and put its replies back in order,
   :func:`describe_commands` lists its slots and names, and :func:`advance_replies` finds where replies end;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
@@ -80,12 +81,14 @@ try:
         decode_score,
         delete_keys,
         describe_commands,
+        encode_parts,
         encode_reply,
         find_cold,
         has_prefix,
         holds_cold_values,
         interleave,
         key_slot,
+        measure_payload,
         merge_replies,
         murmur,
         parse,
@@ -157,6 +160,7 @@ except ImportError:
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
+    from raftkv.fast.plain_replies import encode_parts, measure_payload
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
@@ -188,12 +192,14 @@ __all__ = [
     "decode_score",
     "delete_keys",
     "describe_commands",
+    "encode_parts",
     "encode_reply",
     "find_cold",
     "has_prefix",
     "holds_cold_values",
     "interleave",
     "key_slot",
+    "measure_payload",
     "merge_replies",
     "murmur",
     "parse",

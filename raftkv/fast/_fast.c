@@ -26,6 +26,8 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("merge_replies", merge_replies, METH_VARARGS),
     METHOD("advance_replies", advance_replies, METH_VARARGS),
     METHOD("encode_reply", encode_reply, METH_FASTCALL),
+    METHOD("encode_parts", encode_parts, METH_VARARGS),
+    METHOD("measure_payload", measure_payload, METH_VARARGS),
     METHOD("decode_scalars", decode_scalars, METH_O),
     METHOD("total_length", total_length, METH_O),
     METHOD("database_parts", database_parts, METH_FASTCALL),

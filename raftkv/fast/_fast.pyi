@@ -48,6 +48,8 @@ from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import describe_commands as describe_commands
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
+from raftkv.fast.plain_replies import encode_parts as encode_parts
+from raftkv.fast.plain_replies import measure_payload as measure_payload
 from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of

@@ -31,6 +31,8 @@ FastFunction key_has_prefix;                              /* prefixes.c */
 Function split_by_shard, describe_commands;               /* proxy.c */
 Function merge_replies, advance_replies;                  /* proxy.c */
 Function split_replies, decode_scalars, total_length;     /* replies.c */
+Function encode_parts;                                    /* replies.c */
+Function measure_payload;                                 /* replies.c */
 FastFunction encode_reply;                                /* replies.c */
 FastFunction run, run_each, run_sessions, delete_keys;    /* run.c */
 FastFunction scan, scan_groups;                           /* scan.c */

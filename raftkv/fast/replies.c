@@ -1,5 +1,7 @@
 #include "replies.h"
+#include "containers/iteration.h"
 #include "database.h"
+#include "decimals.h"
 #include "module.h"
 
 inline char read_line(const char **at, const char *end, Arg *text)
@@ -173,18 +175,20 @@ static int put_status(Replies *out, PyObject *status)
 
 static int put_coordinate(Replies *out, double degrees)
 {
-    char *text = PyOS_double_to_string(degrees, 'f', 17, 0, NULL);
-    Py_ssize_t size = text && isfinite(degrees) ? (Py_ssize_t)strlen(text) : 0;
+    char plain[DECIMAL_TEXT_BYTES], *text;
+    Py_ssize_t size = format_degrees(plain, degrees);
     int done = 0;
-    if (size) {
+    if (size)
+        return put_double_text(out, plain, size);
+    text = PyOS_double_to_string(degrees, 'f', 17, 0, NULL);
+    if (text && isfinite(degrees) && (size = (Py_ssize_t)strlen(text))) {
         const char *start = text;
         while (text[size - 1] == '0')
             size--;
         size -= text[size - 1] == '.';
         if (size == 2 && !memcmp(text, "-0", 2))
             start++, size--;
-        done = out->proto == 3 ? put_text(out, ",", 1) && put_text(out, start, size) && put_text(out, "\r\n", 2)
-                               : put_string(out, start, size);
+        done = put_double_text(out, start, size);
     }
     PyMem_Free(text);
     return done;
@@ -251,4 +255,102 @@ PyObject *encode_reply(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ss
     result = PyErr_Occurred() ? NULL : fits ? PyBytes_FromStringAndSize(out.bytes, out.size) : Py_NewRef(Py_None);
     replies_free(&out);
     return result;
+}
+
+/* ---------------------------------------------------------------- long replies */
+enum { PART_BYTES = 64 * 1024, COPIED_BYTES_MAX = 1024 };
+
+/* The reference to `part` is consumed. This and the next two return false on an exception. */
+static int add_part(PyObject *parts, PyObject *part)
+{
+    int done = part && !PyList_Append(parts, part) && pause_loop();
+    Py_XDECREF(part);
+    return done;
+}
+
+static int end_part(PyObject *parts, Replies *out)
+{
+    Py_ssize_t size = out->size;
+    out->size = 0;
+    return !size || add_part(parts, PyBytes_FromStringAndSize(out->bytes, size));
+}
+
+static inline int add_reply(PyObject *parts, Replies *out, PyObject *shapes, PyObject *value, PyObject *encode)
+{
+    Py_ssize_t before = out->size;
+    if (!PyBytes_CheckExact(value) || PyBytes_GET_SIZE(value) <= COPIED_BYTES_MAX) {
+        if (put_reply(out, shapes, value, 0))
+            return out->size < PART_BYTES || end_part(parts, out);
+    } else if (put_number(out, '$', PyBytes_GET_SIZE(value))) {
+        return end_part(parts, out) && add_part(parts, Py_NewRef(value)) && put_text(out, "\r\n", 2);
+    }
+    out->size = before;
+    return !PyErr_Occurred() && end_part(parts, out) && add_part(parts, PyObject_CallOneArg(encode, value));
+}
+
+PyObject *encode_parts(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *shapes, *values, *encode, *parts, *value;
+    Replies out;
+    int proto;
+    if (!PyArg_ParseTuple(args, "O!OiO", &PyTuple_Type, &shapes, &values, &proto, &encode))
+        return NULL;
+    if (PyTuple_GET_SIZE(shapes) != SHAPES || (proto != 2 && proto != 3))
+        return PyErr_Format(PyExc_TypeError, "encode_parts(shapes, values, proto, encode)");
+    if (!(values = PyObject_GetIter(values)))
+        return NULL;
+    replies_init(&out, proto, PART_BYTES);
+    for (parts = PyList_New(0); parts && (value = PyIter_Next(values));) {
+        if (!add_reply(parts, &out, shapes, value, encode))
+            Py_CLEAR(parts);
+        Py_DECREF(value);
+    }
+    if (parts && (PyErr_Occurred() || !end_part(parts, &out)))
+        Py_CLEAR(parts);
+    Py_DECREF(values);
+    replies_free(&out);
+    return parts;
+}
+
+typedef struct {
+    PyObject *measure;
+    size_t total, seen;
+} Payload;
+
+/* Return false on an exception. */
+static int add_payload(Payload *payload, PyObject *value, int depth)
+{
+    PyObject *name, *item;
+    int done;
+    if (PyBytes_Check(value))
+        return (payload->total += PyBytes_GET_SIZE(value), 1);
+    if (value == Py_None || PyLong_Check(value) || PyFloat_CheckExact(value) || PyUnicode_CheckExact(value))
+        return 1;
+    Py_INCREF(value); /* Python code may run below */
+    if (depth < REPLY_DEPTH_MAX && (PyList_Check(value) || PyTuple_Check(value))) {
+        done = 1;
+        for (Py_ssize_t i = 0; done && i < PySequence_Fast_GET_SIZE(value); i++)
+            done = add_payload(payload, PySequence_Fast_GET_ITEM(value, i), depth + 1) && pause_after(&payload->seen);
+    } else if (depth < REPLY_DEPTH_MAX && PyDict_Check(value)) {
+        done = 1;
+        for (Py_ssize_t at = 0; done && PyDict_Next(value, &at, &name, &item);) {
+            Py_INCREF(item);
+            done = add_payload(payload, name, depth + 1) && add_payload(payload, item, depth + 1) && pause_after(&payload->seen);
+            Py_DECREF(item);
+        }
+    } else if (!(done = PyFloat_Check(value)) && (item = PyObject_CallOneArg(payload->measure, value))) {
+        payload->total += PyLong_AsSize_t(item);
+        Py_DECREF(item);
+        done = !PyErr_Occurred();
+    }
+    Py_DECREF(value);
+    return done;
+}
+
+PyObject *measure_payload(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Payload payload = {0};
+    PyObject *reply;
+    return PyArg_UnpackTuple(args, "measure_payload", 2, 2, &payload.measure, &reply) && add_payload(&payload, reply, 0)
+               ? PyLong_FromSize_t(payload.total) : NULL;
 }

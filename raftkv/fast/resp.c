@@ -1,4 +1,5 @@
 #include "resp.h"
+#include "decimals.h"
 
 inline Py_ssize_t read_number(const char **at, const char *end, char mark, Py_ssize_t most)
 {
@@ -110,23 +111,22 @@ inline int put_string(Replies *replies, const char *bytes, Py_ssize_t size)
     return 1;
 }
 
+inline int put_double_text(Replies *replies, const char *text, Py_ssize_t size)
+{
+    return replies->proto == 3 ? put_text(replies, ",", 1) && put_text(replies, text, size) && put_text(replies, "\r\n", 2)
+                               : put_string(replies, text, size);
+}
+
 int put_score(Replies *replies, double score)
 {
-    char whole[LINE_MAX_BYTES], *text = whole + 1;
-    int resp3 = replies->proto == 3, done = 0;
+    char plain[DECIMAL_TEXT_BYTES], *text;
+    int resp3 = replies->proto == 3, size, done;
     if (!replies->proto)
         return 1;
-    /* Most scores are integers, which look the same in both protocols in this range. Zero is excluded because of -0. */
-    if (score != 0 && score > -1e15 && score < 1e15 && score == (double)(long long)score)
-        whole[write_number(whole, ' ', (long long)score) - 2] = 0;
-    else
-        text = PyOS_double_to_string(score, resp3 ? 'r' : 'g', resp3 ? 0 : 17, 0, NULL);
-    if (text) {
-        Py_ssize_t size = (Py_ssize_t)strlen(text);
-        done = resp3 ? put_text(replies, ",", 1) && put_text(replies, text, size) && put_text(replies, "\r\n", 2)
-                     : put_string(replies, text, size);
-    }
-    if (text != whole + 1)
-        PyMem_Free(text);
+    if ((size = format_double(plain, score, resp3)))
+        return put_double_text(replies, plain, size);
+    text = PyOS_double_to_string(score, resp3 ? 'r' : 'g', resp3 ? 0 : 17, 0, NULL);
+    done = text && put_double_text(replies, text, (Py_ssize_t)strlen(text));
+    PyMem_Free(text);
     return done;
 }

@@ -64,5 +64,7 @@ static inline int put_nil(Replies *replies)
     return replies->proto == 3 ? put_text(replies, "_\r\n", 3) : put_text(replies, "$-1\r\n", 5);
 }
 
+int put_double_text(Replies *replies, const char *text, Py_ssize_t size);
+
 /* Write a score as raftkv/protocol/encoder.py encodes a float. */
 int put_score(Replies *replies, double score);

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from raftkv import fast
@@ -31,7 +32,6 @@ from raftkv.protocol.replies import (
     SetReply,
     Verbatim,
 )
-from raftkv.util.chunking import CHUNK_SIZE, in_chunks
 
 __all__ = ["encode", "encode_command", "encode_commands", "encode_many", "encode_short"]
 
@@ -91,8 +91,7 @@ def _verbatim3(value: Verbatim) -> bytes:
 
 
 # -------------------------------------------------------------------- containers
-def _flat(items: Iterable[tuple[Any, Any]]) -> list[Any]:
-    return [part for pair in items for part in pair]
+_flat: Final = chain.from_iterable
 
 
 def _array2(value: Sequence[Any]) -> bytes:
@@ -100,11 +99,11 @@ def _array2(value: Sequence[Any]) -> bytes:
 
 
 def _map2(value: dict[Any, Any]) -> bytes:
-    return _array2(_flat(value.items()))
+    return encode_many(_flat(value.items()), 2, b"*%d\r\n" % (2 * len(value)))
 
 
 def _pairs2(value: Pairs) -> bytes:
-    return _array2(_flat(value))
+    return encode_many(_flat(value), 2, b"*%d\r\n" % (2 * len(value)))
 
 
 def _array3(value: Sequence[Any]) -> bytes:
@@ -112,19 +111,19 @@ def _array3(value: Sequence[Any]) -> bytes:
 
 
 def _map3(value: dict[Any, Any]) -> bytes:
-    return b"%%%d\r\n" % len(value) + encode_many(_flat(value.items()), 3)
+    return encode_many(_flat(value.items()), 3, b"%%%d\r\n" % len(value))
 
 
 def _named3(value: NamedPairs) -> bytes:
-    return b"%%%d\r\n" % len(value) + encode_many(_flat(value), 3)
+    return encode_many(_flat(value), 3, b"%%%d\r\n" % len(value))
 
 
 def _set3(value: SetReply) -> bytes:
-    return b"~%d\r\n" % len(value) + encode_many(value, 3)
+    return encode_many(value, 3, b"~%d\r\n" % len(value))
 
 
 def _push3(value: Push) -> bytes:
-    return b">%d\r\n" % len(value) + encode_many(value, 3)
+    return encode_many(value, 3, b">%d\r\n" % len(value))
 
 
 _SHARED: Final[dict[type, _Encode]] = {str: _simple, bytes: _bulk, int: _integer, RaftKVError: _error, Raw: _raw}
@@ -184,27 +183,23 @@ def encode(value: Reply, proto: int) -> bytes:
         return b"+OK\r\n"
     if (raw := fast.encode_reply(_SHAPES, value, proto, _SHORT_BYTES)) is not None:
         return raw
-    table = _ENCODERS[proto]
+    return _encode_by_type(_ENCODERS[proto], value)
+
+
+def _encode_by_type(table: dict[type, _Encode], value: Reply) -> bytes:
+    if value is OK:
+        return b"+OK\r\n"
     kind = type(value)
     return (table.get(kind) or _find(kind, table))(value)
 
 
-def encode_many(values: Sequence[Reply], proto: int, head: bytes = b"") -> bytes:
-    """Encode replies back to back, after ``head``. Bulk strings and OK, by far the most common replies, are handled inline."""
-    if len(values) > CHUNK_SIZE:
-        return b"".join([head, *(encode_many(part, proto) for part in in_chunks(values))])
-    table = _ENCODERS[proto]
-    parts = [head] if head else []
-    for value in values:
-        kind = type(value)
-        if kind is bytes:
-            size = len(value)
-            parts += (_BULK[size] if size < _CACHED else b"$%d\r\n" % size, value, b"\r\n")
-        elif value is OK:
-            parts.append(b"+OK\r\n")
-        else:
-            parts.append((table.get(kind) or _find(kind, table))(value))
-    return b"".join(parts)
+_BY_TYPE: Final = {proto: partial(_encode_by_type, table) for proto, table in _ENCODERS.items()}
+
+
+def encode_many(values: Iterable[Reply], proto: int, head: bytes = b"") -> bytes:
+    """Encode replies back to back, after ``head``."""
+    parts = fast.encode_parts(_SHAPES, values, proto, _BY_TYPE[proto])
+    return b"".join([head, *parts] if head else parts)
 
 
 def _encode_short(value: Reply, proto: int, room: int) -> bytes | None:

@@ -53,6 +53,8 @@ NIL_ARRAY: Final = NilArray()
 class Coordinate(float):
     """A float that Redis formats without an exponent, with up to 17 decimals."""
 
+    __slots__ = ()
+
     @property
     def text(self) -> bytes:
         """The formatted number, such as ``13.36138933897018433`` or ``-5``."""

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv.errors import CommandError
+from raftkv.fast import measure_payload
 from raftkv.protocol.replies import ByProtocol, NilArray, Reply, Verbatim
 
 SMALL: Final = frozenset({str, int, bool, float, type(None), NilArray})
 """Reply types whose size is negligible."""
-_BYTES: Final = frozenset({bytes})
 
 
 class LongStatus(str):
@@ -32,24 +32,23 @@ LONG_TEXT: Final = frozenset({LongStatus, LongError})
 
 def exceeds(replies: Sequence[Reply], limit: int) -> bool:
     """Return whether the payload of the replies exceeds ``limit`` bytes. RESP framing is not counted."""
-    kinds = {*map(type, replies)}
-    if kinds <= SMALL:
-        return False
-    if kinds == _BYTES:
-        return sum(map(len, replies)) > limit
     return payload_bytes(replies) > limit
 
 
 def payload_bytes(reply: Reply) -> int:
     """Return the total length of all strings in a reply, at any depth."""
+    return measure_payload(_measure, reply)
+
+
+def _measure(reply: Reply) -> int:
     if isinstance(reply, bytes):
         return len(reply)
     if type(reply) is int:
         return 0
     if isinstance(reply, list | tuple):
-        return sum(map(payload_bytes, reply))
+        return sum(map(_measure, reply))
     if isinstance(reply, dict):
-        return sum(map(payload_bytes, reply)) + sum(map(payload_bytes, reply.values()))
+        return sum(map(_measure, reply)) + sum(map(_measure, reply.values()))
     if isinstance(reply, ByProtocol):
         return payload_bytes(reply.resp2)
     if type(reply) in LONG_TEXT:

@@ -11,6 +11,9 @@ enum { FIRST_BATCH = 16, PAUSE_EVERY = 4096 };
  * GIL here would not do: it would be taken back before another thread wakes up. Return false on an exception. */
 int pause_loop(void);
 
+/* Count a step of a loop, and pause if that is due. */
+static inline int pause_after(size_t *steps) { return ++*steps % PAUSE_EVERY || pause_loop(); }
+
 int read_element(PyObject *given, Element *element);
 int check_index(Py_ssize_t index, size_t count);
 

@@ -1,4 +1,5 @@
 #include "numbers.h"
+#include "../../fast/decimals.h"
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -6,27 +7,6 @@
 static const double POWERS_OF_TEN[] = {
     1, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16,
 };
-
-/* Format `number` / 10^`decimals`, without trailing zeros after the point. */
-static inline int format_decimal(char *text, long long number, int decimals)
-{
-    char digits[NUMBER_BYTES];
-    int count = 0, size = 0;
-    unsigned long long rest = number < 0 ? 0ULL - (unsigned long long)number : (unsigned long long)number;
-    for (; decimals && rest % 10 == 0; decimals--)
-        rest /= 10;
-    do
-        digits[count++] = (char)('0' + rest % 10);
-    while ((rest /= 10) || count <= decimals);
-    if (number < 0)
-        text[size++] = '-';
-    while (count) {
-        if (count == decimals)
-            text[size++] = '.';
-        text[size++] = digits[--count];
-    }
-    return size;
-}
 
 int format_14_digits(char *text, double number)
 {
@@ -42,21 +22,10 @@ int format_14_digits(char *text, double number)
 
 int format_17_digits(char *text, double number)
 {
-    double size = fabs(number);
+    int size;
     if (is_integer_below(number, 1e17))
         return format_decimal(text, (long long)number, 0);
-    if (size > 1 && size < 1e15) {
-        int exponent, decimals = 16;
-        unsigned __int128 exact = (unsigned long long)(frexp(size, &exponent) * 0x1p53);
-        int shift = 53 - exponent;
-        long long scaled;
-        while (size >= POWERS_OF_TEN[17 - decimals])
-            decimals--;
-        exact *= (unsigned long long)POWERS_OF_TEN[decimals];
-        scaled = (long long)((exact + (1ULL << (shift - 1)) - 1 + (exact >> shift & 1)) >> shift); /* ties to even */
-        return format_decimal(text, number < 0 ? -scaled : scaled, decimals);
-    }
-    return snprintf(text, NUMBER_BYTES, "%.17g", number);
+    return (size = format_double(text, number, 0)) ? size : snprintf(text, NUMBER_BYTES, "%.17g", number);
 }
 
 /* Skip digits, append them to `whole`, and return their count. */
