@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from heapq import nlargest, nsmallest
 from itertools import islice, takewhile
+from math import inf
 from operator import itemgetter
 from typing import Final, TypeAlias
 
@@ -12,11 +14,11 @@ from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
 from raftkv.commands.events import emits, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
+from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX, elements_max
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError, LimitError
-from raftkv.fast import ZSet, decode_score, within_bounds
+from raftkv.fast import ZSet, decode_score, members_near
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES, STEPS
 from raftkv.geo import geohash
 from raftkv.geo.geohash import EXACT, FAST, WHOLE_MAP, Shape, Sphere
@@ -34,7 +36,14 @@ _BASE32: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _GEOHASH_LENGTH: Final = 11
 _EXACT_DISTANCE_COST: Final = 4
 """In examined members. The cost of a search that stores its result includes this already."""
-_READ_MEMBERS: Final = 128
+_FIRST_BATCH: Final = 128
+_BATCH_MAX: Final = 2048
+_ESTIMATED_COUNT_MAX: Final = 16_384
+"""Up to this COUNT, a search that needs exact distances first narrows its matches down with fast ones."""
+_ESTIMATE_MARGIN: Final = 1e-6
+"""Far above the error of a fast distance, both relative and in metres."""
+_HEAP_SHARE: Final = 256
+"""A heap is faster than a sort if fewer than one in this many matches are wanted."""
 _SEARCH_AREA: Final = "((FROMMEMBER member | FROMLONLAT longitude latitude) (BYRADIUS radius (M | KM | FT | MI) | BYBOX width height (M | KM | FT | MI)) | BYPOLYGON num-vertices longitude latitude longitude latitude longitude latitude [longitude latitude ...])"
 _ORDER: Final = "[ASC | DESC] [COUNT count [ANY]]"
 _WITH: Final = "[WITHCOORD] [WITHDIST] [WITHHASH]"
@@ -202,9 +211,11 @@ def _geohash_string(score: float) -> bytes:
 
 
 # ------------------------------------------------------------------ searching
-_Match: TypeAlias = tuple[bytes, float, Location, float]
-"""A member with its score, its location and its distance in metres."""
-_DISTANCE: Final = itemgetter(3)
+_Match: TypeAlias = tuple[bytes, float, float, int]
+"""A member with its score, its distance in metres and its rank. The distance is arbitrary unless the search needs it."""
+_MEMBER: Final = itemgetter(0)
+_SCORE: Final = itemgetter(1)
+_DISTANCE: Final = itemgetter(2)
 
 
 @dataclass(slots=True)
@@ -289,24 +300,49 @@ class _Search:
         was given. Otherwise they are in the order in which the geohash cells were scanned.
         """
         shape = self._shape()
-        bounds = shape.score_bounds() if isinstance(shape, Shape) else WHOLE_MAP
         sphere = _sphere(ctx) if self.target is None else EXACT
-        found = _matches_in_cells(ctx, zset, shape.cells(sphere), bounds, self._measure(shape, sphere))
+        is_exact = sphere is EXACT and self._needs_distances
+        bounds, simple = (shape.score_bounds(), shape) if isinstance(shape, Shape) else (WHOLE_MAP, None)
+        is_estimated = is_exact and 0 < self.count <= _ESTIMATED_COUNT_MAX
+        area = bounds, simple, is_exact and not is_estimated
+        found = _matches_in_cells(ctx, zset, shape.cells(sphere), area, self._measure(shape, sphere))
         if self.any:
             found = islice(found, self.count)
         try:
             members = list(islice(found, UNCHECKED_ELEMENTS_MAX))
-            for match in found:
-                members.append(match)
-                ctx.require_elements(len(members), (2 + len(self.with_options)) * PAIR_BYTES)
+            if len(members) == UNCHECKED_ELEMENTS_MAX:
+                each = (2 + len(self.with_options)) * PAIR_BYTES
+                members += islice(found, elements_max(ctx, each) + 1 - len(members))
+                ctx.require_elements(len(members), each)
         finally:  # a script also pays for a search that exceeds the limit
             if self.polygon is not None:
                 ctx.examined += self.polygon.edge_tests // 50
-        if sphere is EXACT and self.target is None and self._needs_distances:
+        if is_exact and self.target is None:
             ctx.examined += _EXACT_DISTANCE_COST * len(members)
-        if self.order or (self.count and not self.any):
-            members.sort(key=_DISTANCE, reverse=self.order == b"DESC")
-        return members[: self.count or None]
+        if is_estimated:
+            members = [_with_exact_distance(zset, simple, match) for match in self._contenders(members)]
+        is_sorted = (self.order and self._needs_distances) or (self.count and not self.any)
+        return self._first_by_distance(members) if is_sorted else members
+
+    def _first_by_distance(self, matches: list[_Match]) -> list[_Match]:
+        if 0 < self.count < len(matches) // _HEAP_SHARE:
+            return (nlargest if self.order == b"DESC" else nsmallest)(self.count, matches, key=_DISTANCE)
+        return sorted(matches, key=_DISTANCE, reverse=self.order == b"DESC")[: self.count or None]
+
+    def _contenders(self, matches: list[_Match]) -> list[_Match]:
+        """Return the matches that COUNT may select once their estimated distances are exact."""
+        if len(matches) <= self.count:
+            return matches
+        last = self._first_by_distance(matches)[-1][2]
+        margin = (last + 1) * _ESTIMATE_MARGIN
+        low, high = (last - margin, inf) if self.order == b"DESC" else (0.0, last + margin)
+        return [match for match in matches if low <= match[2] <= high]
+
+
+def _with_exact_distance(zset: ZSet, shape: Shape | None, match: _Match) -> _Match:
+    """Replace an estimate of :func:`members_near`. Where that gave none, the match has its exact distance already."""
+    (exact,) = members_near(zset, match[3], match[3] + 1, WHOLE_MAP, shape, True)
+    return match if exact[2] is None else exact
 
 
 @versioned
@@ -314,22 +350,24 @@ def _matches_in_cells(
     ctx: Context,
     zset: ZSet,
     cells: Iterable[tuple[int, int]],
-    bounds: tuple[int, int, int, int],
+    area: tuple[tuple[int, int, int, int], Shape | None, bool],
     measure: DistanceFunction,
 ) -> Iterator[_Match]:
-    """Yield the members that ``measure`` accepts. Those outside ``bounds``, usually most, are not even decoded."""
+    """Yield the members in ``area``, the last arguments of :func:`members_near`. ``measure`` decides what that leaves open."""
+    size = _FIRST_BATCH
     for low, high in cells:
         start, stop = zset.count_before(low, b""), zset.count_before(high, b"")
+        examined = ctx.examined + 1 - start
         while start < stop:  # with ANY, the search stops before it reads most members
-            rows = zset.slice(start, stop if stop - start < _READ_MEMBERS else start + _READ_MEMBERS)
-            examined = ctx.examined
-            for at in within_bounds(rows, *bounds):
-                member, score = rows[at]
-                ctx.examined = examined + at + 1
-                if (distance := measure(location := decode_score(score))) is not None:
-                    yield member, score, location, distance
-            ctx.examined = examined + len(rows)
-            start += _READ_MEMBERS
+            end = min(start + size, stop)
+            for match in members_near(zset, start, end, *area):
+                ctx.examined = examined + match[3]
+                if match[2] is not None:
+                    yield match
+                elif (distance := measure(decode_score(match[1]))) is not None:
+                    yield match[0], match[1], distance, match[3]
+            ctx.examined = examined + end - 1
+            start, size = end, min(size + end - start, _BATCH_MAX)
 
 
 def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
@@ -340,25 +378,29 @@ def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
         raise CommandError("the ANY argument requires COUNT argument")
     found = [] if zset is None else search.run(ctx, zset)
     if search.target is None:
-        return [_match_reply(match, search) for match in found] if search.with_options else [hit[0] for hit in found]
-    scores = (
-        (member, distance / search.unit if search.stores_distance else score) for member, score, _, distance in found
-    )
-    ctx.db.store(search.target, ZSet(scores))
-    ctx.keyspace.hash_write(b"%b %a" % (hit[0], hit[3] if search.stores_distance else 0) for hit in found)
+        return _detailed_reply(found, search) if search.with_options else [*map(_MEMBER, found)]
+    if search.stores_distance:
+        unit = search.unit
+        scores = {hit[0]: hit[2] / unit for hit in found}
+        words = (b"%b %a" % (hit[0], hit[2]) for hit in found)
+    else:
+        scores = {hit[0]: hit[1] for hit in found}
+        words = (hit[0] + b" 0" for hit in found)
+    ctx.db.store(search.target, ZSet.from_distinct(scores.items()))  # on a tiny grid, a member can match twice
+    ctx.keyspace.hash_write(words)
     return len(found)
 
 
-def _match_reply(hit: _Match, search: _Search) -> Reply:
-    member, score, location, distance = hit
-    reply: list[Reply] = [member]
+def _detailed_reply(found: list[_Match], search: _Search) -> Reply:
+    columns: list[Iterable[Reply]] = [map(_MEMBER, found)]
     if b"WITHDIST" in search.with_options:
-        reply.append(_format_distance(distance / search.unit))
+        unit = search.unit
+        columns.append([_format_distance(hit[2] / unit) for hit in found])
     if b"WITHHASH" in search.with_options:
-        reply.append(int(score))
+        columns.append(map(int, map(_SCORE, found)))
     if b"WITHCOORD" in search.with_options:
-        reply.append(list(map(Coordinate, location)))
-    return reply
+        columns.append([[Coordinate(x), Coordinate(y)] for x, y in map(decode_score, map(_SCORE, found))])
+    return [[*row] for row in zip(*columns, strict=True)]
 
 
 # ------------------------------------------------------------------ GEOSEARCH

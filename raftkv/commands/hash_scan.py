@@ -16,7 +16,7 @@ from typing import Final
 from raftkv.commands.registry import Context
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand
-from raftkv.fast import HashValue, IndexedSet, Scores
+from raftkv.fast import HashValue, IndexedSet, Scores, sort_strings
 from raftkv.rules import versioned
 from raftkv.store.expiring_hash import LiveFields
 
@@ -39,7 +39,7 @@ def scan_page(
     ctx.require_elements(min(count, size), PAIR_BYTES, of=(names,))
     end = cursor + (_SPACE * count // size or 1)
     page = names.names_by_crc(cursor, end) if end < _SPACE else names.names_by_crc(min(cursor, _SPACE), _SPACE)
-    page = sorted(page)
+    page = sorted(page) if len(page) <= SMALL_MAX else sort_strings(page, len(page))
     ctx.examined += len(page)
     return (end if end < _SPACE else 0), page
 

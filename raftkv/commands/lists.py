@@ -1,16 +1,13 @@
 """List commands.
 
-Both ends of a list are O(1), and the middle is reached from the nearer end. Searches run in C over the list's own
-iterator (:func:`_matches`), so their cost is the distance to the match rather than the length of the list.
+Both ends of a list are O(1), and the middle is reached from the nearer end. The cost of a search is the distance to
+the match rather than the length of the list.
 
 Source: https://redis.io/docs/latest/commands/?group=list, version 7.0.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import islice
-from operator import indexOf
 from typing import Any, Final
 
 from raftkv.commands import costs
@@ -18,7 +15,7 @@ from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, sy
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX
+from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX, elements_max
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.fast import ListValue
@@ -26,6 +23,7 @@ from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 
 NEGATIVE_COUNT: Final = "value is out of range, must be positive"
 _SINGLE_DELETIONS_MAX: Final = 64
+"""For more deletions, the memory budget must allow for a copy of the list."""
 RANK_IS_ZERO: Final = (
     "RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
     "or use negative to start from the end of the list"
@@ -148,8 +146,15 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
 def _take(ctx: Context, items: ListValue, count: int, *, left: bool) -> list[bytes]:
     """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
     ctx.take_elements(count := min(count, len(items)), of=(items,))
-    pop = items.popleft if left else items.pop
-    return [pop() for _ in range(count)]
+    length = len(items)
+    if left:
+        taken = items.slice(0, count)
+        items.trim(count, length)
+    else:
+        taken = items.slice(length - count, length)
+        taken.reverse()
+        items.trim(0, length - count)
+    return taken
 
 
 @command(
@@ -284,13 +289,11 @@ def lpos(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return None if count is None else []
     length = len(items)
-    walk: Iterable[bytes] = items if rank > 0 else reversed(items)
-    if maxlen:
-        walk = islice(walk, min(maxlen, length))
-    # Clamp to the length, because islice rejects numbers that do not fit in a machine word.
     skip = min(abs(rank) - 1, length)
     wanted = length if count == 0 else min(count or 1, length)
-    offsets = _matches(ctx, walk, argv[2], skip + wanted)[skip:]
+    offsets = _matches(ctx, items, argv[2], min(maxlen or length, length), (skip + wanted) * (1 if rank > 0 else -1))[
+        skip:
+    ]
     found = offsets if rank > 0 else [length - 1 - offset for offset in offsets]
     if count is None:
         return found[0] if found else None
@@ -319,18 +322,15 @@ def _lpos_options(options: list[bytes]) -> tuple[int, int | None, int]:
     return rank, count, maxlen
 
 
-def _matches(ctx: Context, walk: Iterable[bytes], element: bytes, most: int) -> list[int]:
-    """Return the first ``most`` offsets of ``element`` in ``walk``. The comparisons run in C."""
-    rest, offset = iter(walk), -1
-    found: list[int] = []
-    try:
-        while len(found) < most:
-            offset += indexOf(rest, element) + 1
-            found.append(offset)
-            if not len(found) % UNCHECKED_ELEMENTS_MAX:
-                ctx.require_elements(len(found))
-    except ValueError:
-        pass
+def _matches(ctx: Context, items: ListValue, element: bytes, stop: int, most: int) -> list[int]:
+    """Like :meth:`ListValue.find`, within the memory budget."""
+    if abs(most) <= UNCHECKED_ELEMENTS_MAX:
+        return items.find(element, stop, most)
+    # The budget is checked at each multiple of UNCHECKED_ELEMENTS_MAX matches.
+    refused = (elements_max(ctx, ELEMENT_BYTES) // UNCHECKED_ELEMENTS_MAX + 1) * UNCHECKED_ELEMENTS_MAX
+    found = items.find(element, stop, max(-refused, min(most, refused)))
+    if len(found) == refused:
+        ctx.require_elements(refused)
     return found
 
 
@@ -383,12 +383,7 @@ def ltrim(ctx: Context, argv: Argv) -> Reply:
         db.delete(argv[1])
         return OK
     ctx.hold_memory((length - end + start) * ELEMENT_BYTES)
-    while length > end:
-        items.pop()
-        length -= 1
-    while start:
-        items.popleft()
-        start -= 1
+    items.trim(start, end)
     db.touch(argv[1])
     return OK
 
@@ -417,35 +412,14 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
         return 0
     length = len(items)
     wanted = abs(count) if 0 < abs(count) < length else length
-    offsets = _matches(ctx, items if count >= 0 else reversed(items), argv[3], wanted)
+    offsets = _matches(ctx, items, argv[3], length, wanted if count >= 0 else -wanted)
     ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
     ctx.take_elements(length if len(offsets) > _SINGLE_DELETIONS_MAX else len(offsets), of=(items,))
-    _delete_at(items, offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
+    items.delete_at(offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
     ctx.db.touch_or_drop(argv[1], items)
     return len(offsets)
-
-
-def _delete_at(items: ListValue, offsets: list[int]) -> None:
-    """Remove the elements at ascending ``offsets``."""
-    if len(offsets) == 1:
-        del items[offsets[0]]
-        return
-    if hasattr(items, "delete_at"):  # a list of an eventual database, whose other elements must keep their identity
-        items.delete_at(offsets)
-        return
-    if len(offsets) <= _SINGLE_DELETIONS_MAX:
-        for offset in reversed(offsets):
-            del items[offset]
-        return
-    # Deleting one at a time would shift the tail on every deletion. Rebuilding takes a single pass.
-    old, start = list(items), 0
-    items.clear()
-    for offset in offsets:
-        items.extend(old[start:offset])
-        start = offset + 1
-    items.extend(old[start:])
 
 
 @command(
@@ -468,7 +442,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return 0
-    at = next(iter(_matches(ctx, items, argv[3], 1)), None)
+    at = next(iter(items.find(argv[3], len(items), 1)), None)
     ctx.examined = len(items) if at is None else at
     if at is None:
         return -1

@@ -6,6 +6,7 @@ different Python versions draw the same values.
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Final
@@ -20,6 +21,8 @@ limit, but here the command may be part of a transaction, which must not stall a
 """
 REPEATED_BYTES_MAX: Final = STRING_BYTES_MAX
 """The maximum total size of draws with replacement, so that a short command cannot produce a reply of terabytes."""
+_SPARSE_MAX: Final = 4096
+_SHUFFLED_SHARE: Final = 4
 
 
 def draw(rng: Random, below: int) -> int:
@@ -27,6 +30,11 @@ def draw(rng: Random, below: int) -> int:
     would appear.
     """
     return int(rng.random() * below)
+
+
+def shrinking_draws(rng: Random, size: int, count: int) -> list[int]:
+    """Like ``count`` calls of :func:`draw`, for a collection that loses an element after each."""
+    return [int(rng.random() * below) for below in range(size, size - count, -1)]
 
 
 def parse_count(argv: Argv, option: bytes | None = None) -> tuple[int, bool]:
@@ -62,11 +70,17 @@ def positions(rng: Random, size: int, count: int) -> Sequence[int]:
 
 
 def _distinct(rng: Random, size: int, count: int) -> list[int]:
-    """Run the first ``count`` steps of a Fisher-Yates shuffle, storing only the swaps so that time and space are
-    O(count).
+    """Run the first ``count`` steps of a Fisher-Yates shuffle, in O(count) time and space. For a small part of a
+    collection, only the swaps are stored.
     """
-    moved: dict[int, int] = {}
     picked = []
+    if count * _SHUFFLED_SHARE > size > _SPARSE_MAX:
+        order = array("I", range(size))
+        for at, offset in enumerate(shrinking_draws(rng, size, count)):
+            picked.append(order[at + offset])
+            order[at + offset] = order[at]
+        return picked
+    moved: dict[int, int] = {}
     for at in range(count):
         other = at + draw(rng, size - at)
         picked.append(moved.get(other, other))

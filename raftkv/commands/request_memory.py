@@ -44,6 +44,7 @@ _SHORT_BYTES: Final = 16
 """The length of a string that the sizes above include."""
 _SHARED_BYTES: Final = 255
 """A string of this length is an object of its own, which a reply shares with its collection."""
+_UNLIMITED_ELEMENTS: Final = 1 << 62
 _STRING_COPIES: Final = 3
 _BRANCHED_SHARE: Final = 8
 _BRANCHED_BYTES_MIN: Final = 24 * 1024 * 1024
@@ -196,6 +197,14 @@ def new_budget(ctx: Request) -> RequestMemory | None:
         return None
     free = 0 if growth is None or growth.ceiling is None else growth.ceiling - growth.grown
     return RequestMemory(limits.request_bytes_max, free, limits.command_bytes_max > 0, may_copy(ctx.keyspace))
+
+
+def elements_max(ctx: Any, each: int) -> int:
+    """Return the highest count that ``ctx.require_elements(count, each)`` accepts, for a search that must stop there."""
+    if (memory := ctx.memory or new_budget(ctx)) is None:
+        return _UNLIMITED_ELEMENTS
+    left: int = memory.limit - memory.held + memory.room
+    return max(left // (each + _ENCODED_BYTES), UNCHECKED_ELEMENTS_MAX)
 
 
 def beside_copies(spare: int) -> int:

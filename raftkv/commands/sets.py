@@ -8,8 +8,8 @@ Source: https://redis.io/docs/latest/commands/?group=set, version 7.0.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, compress, islice
 from typing import Any, Final
 
 from raftkv.commands import costs
@@ -17,16 +17,21 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
 from raftkv.commands.hash_scan import scan_cost, scan_set_page
 from raftkv.commands.key_finders import counted_keys
-from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
+from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions, shrinking_draws
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
-from raftkv.fast import IndexedSet
+from raftkv.fast import IndexedSet, ZSet, select_members
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.rules import versioned
 from raftkv.util.chunking import unique
+
+_HASHED_MAX: Final = 4096
+"""Up to this size, a dict finds the repeats in a union faster than a comparison of the sets."""
+_TRIED_SHARE: Final = 16
+"""A count with a limit first tries one in this many members singly, in the hope of stopping early."""
 
 
 # -------------------------------------------------------------------- members
@@ -252,7 +257,7 @@ def spop(ctx: Context, argv: Argv) -> Reply:
     if count >= len(members):
         db.delete(key)
         return SetReply(members)
-    popped = SetReply(members.pop_at(draw(ctx.rng, len(members))) for _ in range(count))
+    popped = SetReply([members.pop_at(at) for at in shrinking_draws(ctx.rng, len(members), count)])
     db.touch(key)
     return popped
 
@@ -280,7 +285,7 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return []
     ctx.require_elements(min(count, len(members)), PAIR_BYTES, of=(members,))
-    picked = list(map(members.at, positions(ctx.rng, len(members), count)))
+    picked = members.names_at(positions(ctx.rng, len(members), count))
     check_repeated(count, picked)
     return picked
 
@@ -294,40 +299,41 @@ def _operands(ctx: Context, keys: list[bytes]) -> list[IndexedSet]:
     return [found if (found := db.typed(key, IndexedSet)) is not None else IndexedSet() for key in keys]
 
 
-def _intersection(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
+def _intersection(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     """Return the intersection, in the order of the smallest set (the first such set on a tie)."""
     smallest, *others = sorted(sets, key=len)
     ctx.require_elements(len(smallest), of=(smallest,))
-    common = list(smallest)
-    for other in others:
-        common = [member for member in common if member in other]
-    return common
+    return compress(smallest, select_members(smallest, others, True))
 
 
-def _union(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
+def _union(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     """Return the union, in order of first appearance."""
     ctx.require_elements(sum(map(len, sets)), 2 * ELEMENT_BYTES, of=sets)
-    return list(unique(chain.from_iterable(sets)))
+    if len(sets) == 2 and len(sets[0]) > _HASHED_MAX:
+        return chain(sets[0], compress(sets[1], select_members(sets[1], sets[:1], False)))
+    return unique(chain.from_iterable(sets))
 
 
-def _difference(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
-    """Return the members found only in the first set, in that set's order. Each subtraction iterates over the smaller
-    side.
-    """
+def _difference(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
+    """Return the members found only in the first set, in that set's order."""
     ctx.require_elements(len(sets[0]), PAIR_BYTES, of=sets[:1])
-    rest = unique(sets[0])
-    for other in sets[1:]:
-        if len(other) < len(rest):
-            for member in other:
-                rest.pop(member, None)
-        else:
-            rest = {member: None for member in rest if member not in other}
-    return list(rest)
+    return compress(sets[0], select_members(sets[0], sets[1:], False))
 
 
-def _store(ctx: Context, target: bytes, members: list[bytes]) -> int:
-    ctx.db.store(target, IndexedSet(members))
-    return len(members)
+def count_common(sets: Sequence[IndexedSet | ZSet], limit: int) -> int:
+    """Return the size of an intersection, but at most ``limit`` unless that is 0."""
+    smallest, *others = sorted(sets, key=len)
+    if 0 < limit <= (tried := len(smallest) // _TRIED_SHARE):
+        members = islice(smallest.scores if isinstance(smallest, ZSet) else smallest, tried)
+        common = (1 for member in members if all(member in other for other in others))
+        if sum(islice(common, limit)) == limit:
+            return limit
+    return min(select_members(smallest, others, True).count(1), limit or len(smallest))
+
+
+def _store(ctx: Context, target: bytes, members: Iterable[bytes]) -> int:
+    ctx.db.store(target, result := IndexedSet.from_distinct([*members]))
+    return len(result)
 
 
 @command(
@@ -445,10 +451,9 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
     limit = _parse_limit(argv[2 + count :])
     sets = _operands(ctx, argv[2 : 2 + count])
     if not limit:
-        return len(_intersection(ctx, sets))
-    smallest, *others = sorted(sets, key=len)
-    common = (1 for member in smallest if all(member in other for other in others))
-    return sum(islice(common, min(limit, len(smallest))))
+        smallest = min(sets, key=len)
+        ctx.require_elements(len(smallest), of=(smallest,))
+    return count_common(sets, limit)
 
 
 def _parse_limit(args: list[bytes]) -> int:

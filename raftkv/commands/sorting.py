@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count, islice
+from itertools import islice
 from typing import Any, Final
 
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
@@ -23,7 +23,7 @@ from raftkv.commands.slots import check_pattern, leaves_slot
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError, LimitError, WrongTypeError
-from raftkv.fast import ListValue
+from raftkv.fast import ListValue, sort_strings
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.slots import PlacedPrefixes
 from raftkv.rules import versioned
@@ -32,7 +32,6 @@ from raftkv.store.keyspace import type_name
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.strings import STRING
-from raftkv.util.chunking import sorted_in_chunks
 
 LOOKUPS_MAX: Final = 1 << 23
 """The maximum of elements times GET patterns. With several patterns, a short command could otherwise exhaust memory."""
@@ -213,24 +212,8 @@ def _number(text: bytes) -> float:
     return number
 
 
-def _sort_tuples(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -> Iterator[tuple[Any, ...]]:
-    """Return one sort key per element, as a tuple. Its last item is the element's position, which breaks ties."""
-    if alpha:
-        if by is None:
-            return zip(elements, count(), strict=False)
-        # Elements without a BY value sort first.
-        return (
-            (text is not None, text or b"", element, at)
-            for at, element in enumerate(elements)
-            for text in (by(element),)
-        )
-    if by is None:
-        return ((_number(element), element, at) for at, element in enumerate(elements))
-    return ((_number(by(element) or b""), element, at) for at, element in enumerate(elements))
-
-
 @versioned
-def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool) -> Sequence[bytes]:
+def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool) -> list[bytes]:
     """Return the elements that LIMIT selects, in sorted order. ``orders_sets`` sorts a set even under BY nosort."""
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
@@ -238,18 +221,17 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
         ctx.require_elements(stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES, of=(value,))
         if kind == "zset":
             span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
-            members = [member for member, _ in value.slice(*span)]
+            members: list[bytes] = value.members(*span)
             return members[::-1] if options.descending else members
         if kind == "list" or not orders_sets:
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
     ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES, of=(value,))
-    ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(ctx, by, value), alpha=alpha))
-    if options.descending:
-        ordered.reverse()
-    column = 0 if alpha and by is None else -2
-    return [item[column] for item in islice(ordered, start, stop)]
+    keys = None if by is None else map(_lookup(ctx, by, value), value)
+    ordered = sort_strings(value, stop, keys, None if alpha else _number, options.descending)
+    del ordered[:start]
+    return ordered
 
 
 @versioned
@@ -282,11 +264,11 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
         lookups = [_lookup(ctx, pattern, elements) for pattern in options.get]
         found = [find(element) for element in elements for find in lookups]
     if options.target is None:
-        return list(found)
+        return found
     if options.get:  # it may find one value many times
         _check_stored_bytes(ctx, found)
         ctx.require_memory(sum(map(len, filter(None, found))))
-    result = ListValue(item or b"" for item in found)
+    result = ListValue((item or b"" for item in found) if options.get else elements)
     check_writes(ctx, ctx.db_index, [KeyWrite(options.target, result or None)])
     ctx.db.store(options.target, result)
     return len(found)

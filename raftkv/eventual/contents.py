@@ -456,6 +456,10 @@ class CrdtSortedSet(ZSet, CrdtValue):
             self._record_touch(member, score)
         return gone
 
+    def remove_span(self, start: int, stop: int) -> None:
+        for left in range(stop - start, 0, -LARGE):
+            self.pop_span(start, start + min(left, LARGE))
+
 
 # ------------------------------------------------------------------ lists
 def _inverted(stamp: Timestamp) -> bytes:
@@ -618,6 +622,12 @@ class CrdtList(ListValue, CrdtValue):
         value = ListValue.popleft(self)
         self._record_touch(self._remove_place(0), value)
         return value
+
+    def trim(self, start: int, stop: int) -> None:
+        for _ in range(len(self) - stop):
+            self.pop()
+        for _ in range(start):
+            self.popleft()
 
     def delete_at(self, offsets: list[int]) -> None:
         """Remove the elements at ascending ``offsets``. The remaining elements keep their position identifiers."""

@@ -6,6 +6,7 @@
 * :func:`use_slabs` gives both an allocator of their own;
 * :func:`adopt_json`, :func:`release_json`, :func:`raise_registers`, :func:`count_registers` and
   :func:`count_rows_below` are the inner loops of JSON documents, HyperLogLogs and streams;
+* :func:`select_members` intersects and subtracts sets, and :func:`sort_strings` sorts elements;
 * :func:`parse` splits bytes into commands;
 * :func:`scan` classifies a pipeline without creating an object for any argument, and :func:`scan_groups` does the same
   for transactions and session requests;
@@ -36,7 +37,7 @@
 * :func:`murmur` hashes an element, :func:`register_of` finds its register in a HyperLogLog, and :func:`raise_sketch`
   changes such registers;
 * :func:`parse_decimal` parses common integers;
-* :func:`interleave` and :func:`decode_score` convert geohashes, and :func:`within_bounds` selects those in a box.
+* :func:`interleave` and :func:`decode_score` convert geohashes, and :func:`members_near` selects those in an area.
 
 These functions leave anything uncommon untouched, and the caller falls back to the general path:
 :mod:`raftkv.protocol.parser` for parsing and the handlers in :mod:`raftkv.commands` for execution. So each command is
@@ -89,6 +90,7 @@ try:
         interleave,
         key_slot,
         measure_payload,
+        members_near,
         merge_replies,
         murmur,
         parse,
@@ -106,7 +108,9 @@ try:
         scan,
         scan_groups,
         seal_entries,
+        select_members,
         set_lazy_queue,
+        sort_strings,
         split_by_shard,
         split_replies,
         stream_node,
@@ -115,7 +119,6 @@ try:
         use_slabs,
         weigh,
         weigh_key,
-        within_bounds,
         write_replies,
     )
 except ImportError:
@@ -125,6 +128,7 @@ except ImportError:
         from raftkv.fast.containers.sets import IndexedSet
         from raftkv.fast.containers.zsets import Scores, ZSet
     from raftkv.fast.containers.json_trees import adopt_json, release_json
+    from raftkv.fast.containers.membership import select_members
     from raftkv.fast.containers.registers import count_registers, raise_registers
     from raftkv.fast.containers.sorted_rows import count_rows_below
     from raftkv.fast.plain import (
@@ -158,11 +162,12 @@ except ImportError:
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
     from raftkv.fast.plain_key_table import KeyTable, key_slot
-    from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
+    from raftkv.fast.plain_numbers import decode_score, interleave, members_near, parse_decimal
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
     from raftkv.fast.plain_replies import encode_parts, measure_payload
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
+    from raftkv.fast.plain_sorting import sort_strings
     from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
 
 FORM: Final = "python" if run is plain.run else "c"
@@ -200,6 +205,7 @@ __all__ = [
     "interleave",
     "key_slot",
     "measure_payload",
+    "members_near",
     "merge_replies",
     "murmur",
     "parse",
@@ -217,7 +223,9 @@ __all__ = [
     "scan",
     "scan_groups",
     "seal_entries",
+    "select_members",
     "set_lazy_queue",
+    "sort_strings",
     "split_by_shard",
     "split_replies",
     "stream_node",
@@ -226,6 +234,5 @@ __all__ = [
     "use_slabs",
     "weigh",
     "weigh_key",
-    "within_bounds",
     "write_replies",
 ]

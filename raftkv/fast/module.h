@@ -10,6 +10,7 @@ typedef PyObject *KeywordFunction(PyObject *module, PyObject *const *args, Py_ss
 Function holds_cold_values;                               /* cold.c */
 Function adopt_json, release_json;                        /* containers/json_trees.c */
 Function set_lazy_queue;                                  /* containers/lazy_free.c */
+Function select_members;                                  /* containers/membership.c */
 FastFunction raise_registers;                             /* containers/registers.c */
 Function count_registers;                                 /* containers/registers.c */
 Function use_slabs;                                       /* containers/slabs.c */
@@ -17,14 +18,14 @@ Function count_rows_below;                                /* containers/sorted_r
 Function capture_strings, apply_strings;                  /* eventual.c */
 FastFunction find_cold;                                   /* find_cold.c */
 FastFunction read_frames;                                 /* frames.c */
+FastFunction interleave;                                  /* geo.c */
+Function decode_score, members_near;                      /* geo.c */
 FastFunction read_groups;                                 /* groups.c */
 Function key_slot;                                        /* key_table_type.c */
 FastFunction weigh_key;                                   /* key_table_type.c */
 Function weigh;                                           /* ledger.c */
 Function stream_node;                                     /* listpacks.c */
 KeywordFunction parse_decimal;                            /* numbers.c */
-FastFunction interleave, within_bounds;                   /* numbers.c */
-Function decode_score;                                    /* numbers.c */
 FastFunction parse;                                       /* parse.c */
 FastFunction database_parts;                              /* parts.c */
 FastFunction key_has_prefix;                              /* prefixes.c */
@@ -40,6 +41,7 @@ Function seal_entries, unseal_entries;                    /* sealed_blocks.c */
 Function register_of;                                     /* sketches.c */
 FastFunction raise_sketch;                                /* sketches.c */
 Function read_sockets, write_replies;                     /* sockets.c */
+Function sort_strings;                                    /* sorting.c */
 Function murmur;                                          /* values.c */
 FastFunction prefix_commands;                             /* scripting/native/accelerator.c */
 Function replace_unpack;                                  /* scripting/native/accelerator.c */

@@ -1,4 +1,4 @@
-"""Conversions of integers and geohashes for command handlers, in Python. ``numbers.c`` has them in C."""
+"""Conversions of integers and geohashes for command handlers, in Python. ``numbers.c`` and ``geo.c`` have them in C."""
 
 from __future__ import annotations
 
@@ -42,13 +42,19 @@ def decode_score(score: float, /) -> tuple[float, float]:
     return _middle_of(int(digits[::2], 2), *LONGITUDES), _middle_of(int(digits[1::2], 2), *LATITUDES)
 
 
-def within_bounds(rows: list[tuple[bytes, float]], south: int, north: int, west: int, east: int, /) -> list[int]:
-    """Return the positions of the members whose scores are geohashes within the bounds.
+def members_near(
+    zset: Any, start: int, stop: int, bounds: tuple[int, int, int, int], _shape: Any, _is_exact: bool, /
+) -> list[tuple[bytes, float, Any, int]]:
+    """Return (member, score, distance, rank) for the members of a span whose scores are geohashes within the bounds.
 
-    ``south`` and ``north`` limit a score with its odd bits cleared, ``west`` and ``east`` with its even bits cleared.
+    The first two bounds limit a score with its odd bits cleared, and the others with its even bits cleared. A distance
+    of None leaves it to the caller whether the member is in the area. Given a :class:`raftkv.geo.geohash.Shape`, the C
+    version does that only near the boundary. It omits the members outside, and measures those inside, with
+    deterministic trigonometry if ``_is_exact``.
     """
+    south, north, west, east = bounds
     return [
-        at
-        for at, (_, score) in enumerate(rows)
+        (member, score, None, rank)
+        for rank, (member, score) in enumerate(zset.slice(start, stop), start)
         if 0 <= score < 1 << 63 and south <= int(score) & EVEN_BITS <= north and west <= int(score) & ~EVEN_BITS <= east
     ]

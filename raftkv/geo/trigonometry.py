@@ -1,7 +1,7 @@
 """Deterministic sine, cosine and arcsine, which give the same result on every machine.
 
 The C library's results can differ in the last bit between versions and processors. These functions use fixed-point
-integers with far more precision than a float, and round once.
+integers with far more precision than a float, and round once. ``raftkv/fast/trigonometry.c`` must agree in every bit.
 """
 
 from __future__ import annotations

@@ -325,6 +325,8 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     if not fields or count == 0:
         return []
     ctx.require_elements(min(count, len(fields)), PAIR_BYTES, of=(fields,))
+    if with_values and count > 0 and isinstance(fields, HashValue):  # this case only saves lookups
+        return Pairs(fields.items_at(positions(ctx.rng, len(fields), count)))
     picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)
     if not with_values:

@@ -10,25 +10,24 @@ Source: https://redis.io/docs/latest/commands/zunion/
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from itertools import repeat
+from itertools import compress, repeat
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands import costs
-from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
+from raftkv.commands.args import parse_float, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.key_finders import counted_keys, stored_keys
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
+from raftkv.commands.sets import count_common
 from raftkv.commands.traits import Growth, NewOptions
-from raftkv.commands.zsets.members import members_reply
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import IndexedSet, ZSet
-from raftkv.protocol.replies import Reply
+from raftkv.fast import IndexedSet, ZSet, select_members, sort_strings
+from raftkv.protocol.replies import Pairs, Reply
 from raftkv.rules import versioned
-from raftkv.util.chunking import sorted_in_chunks
 from raftkv.versions import V8
 
 Aggregate: TypeAlias = Callable[[float, float], float]
@@ -51,7 +50,9 @@ class Form(Enum):
 class Request:
     """The parsed arguments of a command such as ZUNION or ZINTER. ``weights[i]`` is the weight of ``inputs[i]``."""
 
-    inputs: list[Mapping[bytes, float]]
+    sets: list[ZSet | IndexedSet]
+    inputs: Sequence[Mapping[bytes, float]]
+    """The scores that count for the members of each set."""
     weights: list[float]
     aggregate: Aggregate
     with_scores: bool
@@ -100,6 +101,9 @@ class _Unscored(Mapping[bytes, float]):
     def items(self) -> Any:
         return zip(self._scores, repeat(SET_SCORE))
 
+    def values(self) -> Any:
+        return repeat(SET_SCORE, len(self._scores))
+
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._scores)
 
@@ -108,15 +112,13 @@ class _Unscored(Mapping[bytes, float]):
 
 
 # -------------------------------------------------------------------- parsing
-def _scores_at(ctx: Context, key: bytes) -> Mapping[bytes, float]:
-    """Return the scores by member of a sorted set or set, empty for a missing key. Raises WrongTypeError."""
+def _set_at(ctx: Context, key: bytes) -> ZSet | IndexedSet:
+    """Return a sorted set or set, empty for a missing key. Raises WrongTypeError."""
     found = ctx.db.get(key)
     if found is None:
-        return {}
-    if isinstance(found, ZSet):
-        return found.scores
-    if isinstance(found, IndexedSet):
-        return _Unscored(found)
+        return ZSet()
+    if isinstance(found, (ZSet, IndexedSet)):
+        return found
     raise WrongTypeError
 
 
@@ -130,13 +132,14 @@ def _parse(ctx: Context, argv: Argv, at: int, form: Form, *, weighted: bool) -> 
     args = argv[at + 1 :]
     if numkeys > len(args):
         raise syntax_error()
-    inputs = [_scores_at(ctx, key) for key in args[:numkeys]]
-    return _parse_options(ctx, inputs, args[numkeys:], form, weighted=weighted)
+    sets = [_set_at(ctx, key) for key in args[:numkeys]]
+    return _parse_options(ctx, sets, args[numkeys:], form, weighted=weighted)
 
 
 def _parse_options(
-    ctx: Context, inputs: list[Mapping[bytes, float]], args: list[bytes], form: Form, *, weighted: bool
+    ctx: Context, sets: list[ZSet | IndexedSet], args: list[bytes], form: Form, *, weighted: bool
 ) -> Request:
+    inputs = [found.scores if isinstance(found, ZSet) else _Unscored(found) for found in sets]
     weights, with_scores, limit = [1.0] * len(inputs), False, 0
     aggregate = b"SUM"
     at = 0
@@ -158,7 +161,7 @@ def _parse_options(
         at += 1
     if aggregate == b"COUNT":
         inputs, aggregate = list(map(_Unscored, inputs)), b"SUM"
-    return Request(inputs, weights, _AGGREGATES[aggregate], with_scores, limit)
+    return Request(sets, inputs, weights, _AGGREGATES[aggregate], with_scores, limit)
 
 
 @versioned
@@ -172,39 +175,37 @@ def _by_size(request: Request) -> list[tuple[Mapping[bytes, float], float]]:
     return sorted(zip(request.inputs, request.weights, strict=True), key=lambda pair: len(pair[0]))
 
 
+def _weighted(scores: Mapping[bytes, float], weight: float) -> Iterable[tuple[bytes, float]]:
+    if weight == 1:
+        return scores.items()
+    return zip(scores, map(_weighted_score, scores.values(), repeat(weight)), strict=True)
+
+
 def _union(request: Request) -> Folded:
-    folded: Folded = {}
-    for scores, weight in _by_size(request):
-        for member, score in scores.items():
-            value = _weighted_score(score, weight)
+    smallest, *others = _by_size(request)
+    folded, aggregate = dict(_weighted(*smallest)), request.aggregate
+    for other in others:
+        for member, value in _weighted(*other):
             before = folded.get(member)
-            folded[member] = value if before is None else request.aggregate(before, value)
+            folded[member] = value if before is None else aggregate(before, value)
     return folded
 
 
 def _intersection(request: Request) -> Folded:
-    (smallest, weight), *others = _by_size(request)
-    folded = {member: _weighted_score(score, weight) for member, score in smallest.items()}
+    smallest, *others = _by_size(request)
+    first, *rest = sorted(request.sets, key=len)
+    folded, aggregate = dict(compress(_weighted(*smallest), select_members(first, rest, True))), request.aggregate
     for scores, weight in others:
-        # As in Redis, a NaN product is not replaced by 0 here; only a NaN sum is.
-        folded = {
-            member: request.aggregate(value, scores[member] * weight)
-            for member, value in folded.items()
-            if member in scores
-        }
+        is_unscored = type(scores) is _Unscored
+        for member, value in folded.items():
+            # As in Redis, a NaN product is not replaced by 0 here; only a NaN sum is.
+            folded[member] = aggregate(value, weight if is_unscored else scores[member] * weight)
     return folded
 
 
 def _difference(request: Request) -> Folded:
-    first, *others = request.inputs
-    rest = dict(first.items())
-    for scores in others:
-        if len(scores) < len(rest):
-            for member in scores:
-                rest.pop(member, None)
-        else:
-            rest = {member: score for member, score in rest.items() if member not in scores}
-    return rest
+    first, *others = request.sets
+    return dict(compress(request.inputs[0].items(), select_members(first, others, False)))
 
 
 Fold: TypeAlias = Callable[[Request], Folded]
@@ -219,14 +220,15 @@ def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
 
 def _reply(ctx: Context, argv: Argv, fold: Fold) -> Reply:
     request = _parse(ctx, argv, 1, Form.REPLY, weighted=fold is not _difference)
-    entries = sorted_in_chunks((score, member) for member, score in _folded(ctx, request, fold).items())
-    return members_reply([(member, score) for score, member in entries], with_scores=request.with_scores)
+    folded = _folded(ctx, request, fold)
+    members = sort_strings(folded, len(folded), folded.values(), float)
+    return Pairs((member, folded[member]) for member in members) if request.with_scores else members
 
 
 def _store(ctx: Context, argv: Argv, fold: Fold) -> Reply:
-    result = ZSet(_folded(ctx, _parse(ctx, argv, 2, Form.STORE, weighted=fold is not _difference), fold))
-    ctx.db.store(argv[1], result)
-    return len(result)
+    folded = _folded(ctx, _parse(ctx, argv, 2, Form.STORE, weighted=fold is not _difference), fold)
+    ctx.db.store(argv[1], ZSet.from_distinct(folded.items()))
+    return len(folded)
 
 
 def _aggregate_count(numkeys_at: int) -> NewOptions:
@@ -355,11 +357,4 @@ def zdiffstore(ctx: Context, argv: Argv) -> Reply:
 )
 def zintercard(ctx: Context, argv: Argv) -> Reply:
     request = _parse(ctx, argv, 1, Form.COUNT, weighted=False)
-    smallest, *others = sorted(request.inputs, key=len)
-    limit = request.limit or INT64_MAX
-    count = 0
-    for member in smallest:
-        if count == limit:
-            break
-        count += all(member in scores for scores in others)
-    return count
+    return count_common(request.sets, request.limit)

@@ -8,10 +8,9 @@ Source: https://redis.io/docs/latest/commands/?group=sorted-set, version 7.0.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
-from operator import itemgetter
 from typing import Any, Final
 
 from raftkv.commands import costs
@@ -439,19 +438,9 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     if zset is None or count == 0:
         return []
     ctx.require_elements(min(count, len(zset)), PAIR_BYTES, of=(zset,))
-    # A small sorted set is sorted anew for each query by rank.
-    at = zset.slice(0, len(zset)).__getitem__ if len(zset) <= SMALL_MAX else zset.at
-    entries = list(map(at, positions(ctx.rng, len(zset), count)))
+    entries = zset.items_at(positions(ctx.rng, len(zset), count))
     check_repeated(count, (member for member, _ in entries))
-    return members_reply(entries, with_scores=with_scores)
-
-
-_MEMBER: Final = itemgetter(0)
-
-
-def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) -> Reply:
-    """Return the reply for a list of members, including their scores if ``with_scores`` is set."""
-    return Pairs(entries) if with_scores else [*map(_MEMBER, entries)]
+    return Pairs(entries) if with_scores else [member for member, _ in entries]
 
 
 @command(

@@ -14,13 +14,13 @@ from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
+from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
-from raftkv.commands.zsets.members import members_reply, zset_at
+from raftkv.commands.zsets.members import zset_at
 from raftkv.errors import CommandError
 from raftkv.fast import ZSet
-from raftkv.protocol.replies import Reply
+from raftkv.protocol.replies import Pairs, Reply
 from raftkv.store.zset import LexRange, ScoreRange, span_of_members, span_of_scores
 
 RangeType: TypeAlias = Literal["rank", "score", "lex"]
@@ -91,8 +91,8 @@ class Query:
                 raise syntax_error()
             at += 1
 
-    def select(self, ctx: Context, zset: ZSet, bounds: Bounds) -> list[tuple[bytes, float]]:
-        """Return the members and scores within ``bounds``, in the requested order.
+    def select(self, ctx: Context, zset: ZSet, bounds: Bounds) -> list[Any]:
+        """Return the members within ``bounds`` in the requested order, as pairs if ``with_scores`` is set.
 
         LIMIT does not apply to a query by rank. A negative LIMIT offset selects nothing.
         """
@@ -110,8 +110,10 @@ class Query:
             if 0 <= self.limit < stop - start:
                 start, stop = (stop - self.limit, stop) if reverse else (start, start + self.limit)
         ctx.require_elements(stop - start, PAIR_BYTES, of=(zset,))
-        found = zset.slice(start, stop)
-        return found[::-1] if reverse else found
+        found = zset.slice(start, stop) if self.with_scores else zset.members(start, stop)
+        if reverse:
+            found.reverse()
+        return found
 
 
 def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, int]:
@@ -131,7 +133,10 @@ def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, 
 # -------------------------------------------------------------------- parsing
 def _range(ctx: Context, argv: Argv, query: Query) -> Reply:
     bounds, zset = query.parse(argv, 2), ctx.db.typed(argv[1], ZSet)
-    return [] if zset is None else members_reply(query.select(ctx, zset, bounds), with_scores=query.with_scores)
+    if zset is None:
+        return []
+    found = query.select(ctx, zset, bounds)
+    return Pairs(found) if query.with_scores else found
 
 
 # -------------------------------------------------------------------- read
@@ -234,9 +239,10 @@ def _zrangestore_cost(run: ExecutedCommand) -> int:
 def zrangestore(ctx: Context, argv: Argv) -> Reply:
     query = Query()
     bounds = query.parse(argv, 3, store=True)
+    query.with_scores = True
     source = zset_at(ctx, argv[2])
     found = [] if source is None else query.select(ctx, source, bounds)
-    ctx.db.store(argv[1], ZSet(found))
+    ctx.db.store(argv[1], ZSet.from_distinct(found))
     return len(found)
 
 
@@ -248,8 +254,7 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     if (removed := stop - start) <= 0:
         return 0
     ctx.hold_memory(removed * PAIR_BYTES)
-    for left in range(removed, 0, -UNCHECKED_ELEMENTS_MAX):  # in parts, so that freeing memory needs little
-        zset.pop_span(start, start + min(left, UNCHECKED_ELEMENTS_MAX))
+    zset.remove_span(start, stop)
     ctx.db.touch_or_drop(key, zset)
     return removed
 

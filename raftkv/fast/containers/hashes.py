@@ -17,11 +17,15 @@ def names_at(names: Collection[bytes], positions: Sequence[int]) -> list[bytes]:
 
 
 class HashValue(Rows[bytes]):
-    """The fields of a hash, in insertion order. In C, its two added queries do not visit the other fields."""
+    """The fields of a hash, in insertion order. In C, its added queries do not visit the other fields."""
 
     __slots__ = ()
 
     names_at = names_at
+
+    def items_at(self, positions: Sequence[int], /) -> list[tuple[bytes, bytes]]:
+        """Like :meth:`names_at`, with the values."""
+        return [(name, self[name]) for name in names_at(self, positions)]
 
     def update(self, changes: Mapping[bytes, bytes]) -> None:  # type: ignore[override]  # the form that C offers
         """Set fields. This is the only way to add one."""

@@ -110,6 +110,15 @@ void journal_copy(Journal *self, int empties)
     PyErr_Restore(type, value, traceback);
 }
 
+Journal *journal_for_removals(const void *container, size_t before, size_t after)
+{
+    Journal *journal = before > after ? journal_for_change(container) : NULL;
+    if (!journal || journal->since_copy + before - after <= after + SPARE_CHANGES)
+        return journal;
+    journal_copy(journal, 0);
+    return NULL;
+}
+
 void journal_record(Journal *self, Change change, Element name, Element old)
 {
     PyObject *type, *value, *traceback;

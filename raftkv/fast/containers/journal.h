@@ -30,6 +30,10 @@ void journal_record(Journal *journal, Change change, Element name, Element value
 /* Record a copy, which covers all changes until the next save(). With `empties`, a list's elements move to it. */
 void journal_copy(Journal *journal, int empties);
 
+/* Like journal_for_change(), before a container goes from `before` to `after` elements. If the journal would record a
+ * copy on the way, it does so now, and NULL is returned. */
+Journal *journal_for_removals(const void *container, size_t before, size_t after);
+
 /* Return whether a journal relies on a table staying indexed and keeping its sequence numbers. */
 int is_journaled(const void *container);
 

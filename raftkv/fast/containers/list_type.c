@@ -2,6 +2,8 @@
 #include "containers.h"
 #include "iteration.h"
 
+enum { SINGLE_DELETIONS_MAX = 64 }; /* as in lists.py */
+
 /* ---------------------------------------------------------------- read */
 static Py_ssize_t List_length(List *self) { return self->count; }
 
@@ -37,6 +39,47 @@ static PyObject *List_slice(List *self, PyObject *const *args, Py_ssize_t nargs)
 {
     Span span = whole_list(self, 0);
     return read_span(args, nargs, self->count, &span.start, &span.stop) ? list_span(span) : NULL;
+}
+
+/* Append the offsets of an element in a span to `found`, until that has `most`. Return false on an exception. */
+static int find_in_span(const List *self, Element element, Span span, Py_ssize_t most, PyObject *found)
+{
+    Py_ssize_t size = span.stop - span.start;
+    Spot spot = list_seek(self, span.backwards ? self->count - span.stop : span.start);
+    char *is_equal = PyMem_Malloc(size);
+    int done = is_equal || PyErr_NoMemory();
+    for (Py_ssize_t i = 0; done && i < size; i++) { /* a list can be read only forwards */
+        Element held = list_next(&spot);
+        is_equal[span.backwards ? size - 1 - i : i] = held.size == element.size && !compare_elements(held, element);
+    }
+    for (Py_ssize_t i = 0; done && i < size && PyList_GET_SIZE(found) < most; i++)
+        if (is_equal[i]) {
+            PyObject *offset = PyLong_FromSsize_t(span.start + i);
+            done = offset && !PyList_Append(found, offset);
+            Py_XDECREF(offset);
+        }
+    PyMem_Free(is_equal);
+    return done && (size < PAUSE_EVERY || pause_loop());
+}
+
+static PyObject *List_find(List *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    Py_ssize_t stop, most;
+    Element element;
+    PyObject *found;
+    Span span;
+    if (!has_arguments(nargs, 3, 3) || !read_element(args[0], &element) || !check_index(stop = PyLong_AsSsize_t(args[1]), (size_t)self->count + 1) ||
+        ((most = PyLong_AsSsize_t(args[2])) == -1 && PyErr_Occurred()))
+        return NULL;
+    span = whole_list(self, most < 0);
+    most = most < 0 ? -Py_MAX(most, -stop) : most;
+    for (found = PyList_New(0); found && span.start < stop && PyList_GET_SIZE(found) < most; span.start = span.stop) {
+        /* Spans double in size, as the batches of an iterator do. */
+        span.stop = Py_MIN(stop, span.start + Py_MIN(span.start + FIRST_BATCH, Py_MAX(PAUSE_EVERY, (Py_ssize_t)self->count / 16)));
+        if (!find_in_span(self, element, span, most, found))
+            Py_CLEAR(found);
+    }
+    return found;
 }
 
 static PyObject *List_memory(List *self, PyObject *Py_UNUSED(samples)) { return PyLong_FromSize_t(list_memory(self)); }
@@ -119,6 +162,71 @@ static PyObject *List_pop(List *self, PyObject *Py_UNUSED(none)) { return pop_el
 
 static PyObject *List_popleft(List *self, PyObject *Py_UNUSED(none)) { return pop_element(self, 0); }
 
+/* Remove elements from one end, in whole chunks unless a journal needs each. Return false on an exception. */
+static int shorten(List *self, size_t length, int from_left)
+{
+    for (size_t steps = 0; self->count > length;) {
+        Spot spot = list_seek(self, from_left ? 0 : self->count - 1);
+        if (spot.chunk->count <= self->count - length && !journal_for_change(self))
+            remove_chunk(self, spot.chunk);
+        else
+            list_remove(self, spot);
+        if (!pause_after(&steps))
+            return 0;
+    }
+    return 1;
+}
+
+static PyObject *List_trim(List *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    Py_ssize_t start, stop;
+    if (!read_span(args, nargs, self->count, &start, &stop))
+        return NULL;
+    (void)journal_for_removals(self, self->count, stop - start);
+    return shorten(self, stop, 0) && shorten(self, stop - start, 1) ? Py_NewRef(Py_None) : NULL;
+}
+
+static inline Py_ssize_t offset_at(PyObject *offsets, Py_ssize_t at)
+{
+    return at < PyList_GET_SIZE(offsets) ? PyLong_AsSsize_t(PyList_GET_ITEM(offsets, at)) : -1;
+}
+
+/* Replace the elements by a copy without those at `offsets`. After an exception, return false and change nothing. */
+static int rebuild_without(List *self, PyObject *offsets)
+{
+    List kept = {0};
+    Spot spot = list_seek(self, 0);
+    Py_ssize_t skipped = 0, next = offset_at(offsets, 0);
+    int done = 1;
+    for (size_t index = 0; done && index < self->count; done = done && pause_after(&index)) {
+        Element element = list_next(&spot);
+        if ((Py_ssize_t)index == next)
+            next = offset_at(offsets, ++skipped);
+        else
+            done = list_insert(&kept, kept.count, element);
+    }
+    list_clear(done ? self : &kept);
+    if (done) {
+        kept.ob_base = self->ob_base;
+        *self = kept;
+    }
+    return done;
+}
+
+static PyObject *List_delete_at(List *self, PyObject *offsets)
+{
+    if (!PyList_Check(offsets))
+        return PyErr_Format(PyExc_TypeError, "expected a list of offsets");
+    for (Py_ssize_t at = PyList_GET_SIZE(offsets), next = self->count; at--; next = offset_at(offsets, at))
+        if (!check_index(offset_at(offsets, at), next))
+            return NULL;
+    if (PyList_GET_SIZE(offsets) > SINGLE_DELETIONS_MAX)
+        return rebuild_without(self, offsets) ? Py_NewRef(Py_None) : NULL;
+    for (Py_ssize_t at = PyList_GET_SIZE(offsets); at--;)
+        list_remove(self, list_seek(self, offset_at(offsets, at)));
+    Py_RETURN_NONE;
+}
+
 static PyObject *List_clear(List *self, PyObject *Py_UNUSED(none))
 {
     list_clear(self);
@@ -146,13 +254,16 @@ static PyMethodDef LIST_METHODS[] = {
     METHOD("appendleft", List_appendleft, METH_O),
     METHOD("clear", List_clear, METH_NOARGS),
     METHOD("copy", List_copy, METH_NOARGS),
+    METHOD("delete_at", List_delete_at, METH_O),
     METHOD("extend", List_extend, METH_O),
     METHOD("extendleft", List_extendleft, METH_O),
+    METHOD("find", List_find, METH_FASTCALL),
     METHOD("insert", List_insert, METH_FASTCALL),
     METHOD("memory", List_memory, METH_O),
     METHOD("pop", List_pop, METH_NOARGS),
     METHOD("popleft", List_popleft, METH_NOARGS),
     METHOD("slice", List_slice, METH_FASTCALL),
+    METHOD("trim", List_trim, METH_FASTCALL),
     {NULL, NULL, 0, NULL},
 };
 

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import islice
+from operator import indexOf
 from sys import getsizeof
-from typing import Any
+from typing import Any, Final
 
 from raftkv.fast.containers.undoable import UNDO_SLOTS, Undoable
 from raftkv.fast.plain_accounting import measure_strings
+
+_SINGLE_DELETIONS_MAX: Final = 64
 
 
 class ListValue(deque[bytes], Undoable):
@@ -32,6 +36,18 @@ class ListValue(deque[bytes], Undoable):
             return list(islice(self, start, stop))
         found = list(islice(reversed(self), length - stop, length - start))
         found.reverse()
+        return found
+
+    def find(self, element: bytes, stop: int, most: int, /) -> list[int]:
+        """Return the first ``most`` offsets of an element that are below ``stop``, at most ``len``. If ``most`` is
+        negative, all offsets count from the tail.
+        """
+        rest, offset = islice(reversed(self) if most < 0 else self, stop), -1
+        found: list[int] = []
+        with suppress(ValueError):
+            for _ in range(abs(most)):
+                offset += indexOf(rest, element) + 1
+                found.append(offset)
         return found
 
     def memory(self, samples: int) -> int:
@@ -80,6 +96,27 @@ class ListValue(deque[bytes], Undoable):
     def __delitem__(self, index: Any, /) -> None:
         self._note(deque.insert, self, index + len(self) if index < 0 else index, self[index])
         deque.__delitem__(self, index)
+
+    def trim(self, start: int, stop: int, /) -> None:
+        """Keep only the elements from ``start`` to ``stop`` (exclusive), where ``0 <= start <= stop <= len``."""
+        for _ in range(len(self) - stop):
+            self.pop()
+        for _ in range(start):
+            self.popleft()
+
+    def delete_at(self, offsets: list[int], /) -> None:
+        """Remove the elements at ascending ``offsets``."""
+        if len(offsets) <= _SINGLE_DELETIONS_MAX:
+            for offset in reversed(offsets):
+                del self[offset]
+            return
+        # Deleting one at a time would shift the tail on every deletion. Rebuilding takes a single pass.
+        old, start = list(self), 0
+        self.clear()
+        for offset in offsets:
+            self.extend(old[start:offset])
+            start = offset + 1
+        self.extend(old[start:])
 
     def clear(self) -> None:
         self._note_copy()

@@ -11,7 +11,7 @@ commands, and the i-th member is one lookup away. The order is therefore part of
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import count, islice
 from typing import Final
 
@@ -38,6 +38,11 @@ class IndexedSet(Undoable, CrcIndexed):
         numbered = zip(self._members, count(), strict=False)
         for _ in range(0, len(self._members), CHUNK_SIZE):
             self._positions.update(islice(numbered, CHUNK_SIZE))
+
+    @classmethod
+    def from_distinct(cls, members: Collection[bytes], /) -> IndexedSet:
+        """Create a set of members of which none repeats. The C type builds it faster than its constructor."""
+        return cls(members)
 
     def memory(self, samples: int) -> int:
         """Return the bytes in use, extrapolated from ``samples`` members (0 for all)."""
@@ -115,6 +120,10 @@ class IndexedSet(Undoable, CrcIndexed):
     def at(self, position: int) -> bytes:
         """Return the member at ``position``. Raises IndexError if the position is out of range."""
         return self._members[position]
+
+    def names_at(self, positions: Sequence[int], /) -> list[bytes]:
+        """Like :meth:`at`, for several positions."""
+        return [self._members[at] for at in positions]
 
     def slice(self, start: int, stop: int) -> list[bytes]:
         """Return the members from ``start`` to ``stop`` (exclusive), which must lie in ``0..len``."""

@@ -1,6 +1,9 @@
 /* HashValue, IndexedSet and ZSet, the Python types of table.h. hashes.py, sets.py and zsets.py document them. */
 #include "containers.h"
 #include "iteration.h"
+#include "long_walk.h"
+#include "sweep.h"
+#include "table_build.h"
 
 /* ZSet.scores, a read-only mapping in insertion order. */
 typedef struct {
@@ -33,10 +36,10 @@ static PyObject *row_object(const Table *table, const uint8_t *row, int what)
 static PyObject *fetch_rows(PyObject *owner, Py_ssize_t start, Py_ssize_t stop, int what)
 {
     PyObject *items = PyList_New(stop - start);
-    Walk walk;
-    walk_from(&walk, (Table *)owner, what & ROWS_SORTED ? BY_SCORE : BY_ORDER, start);
+    LongWalk walk;
+    long_walk_from(&walk, (Table *)owner, what & ROWS_SORTED ? BY_SCORE : BY_ORDER, start, stop);
     for (Py_ssize_t i = 0; items && i < stop - start; i++) {
-        PyObject *item = row_object((Table *)owner, walk_next(&walk), what);
+        PyObject *item = row_object((Table *)owner, long_walk_next(&walk), what);
         if (item)
             PyList_SET_ITEM(items, i, item);
         else
@@ -65,6 +68,44 @@ static PyObject *object_at(Table *self, PyObject *position, int what)
     Walk walk;
     return check_index(rank, self->count) ? row_object(self, row_at(&walk, self, what & ROWS_SORTED ? BY_SCORE : BY_ORDER, rank), what) : NULL;
 }
+
+/* Return the addresses of all rows, or NULL on an exception. A set of integers has none. */
+static const uint8_t **list_rows(const Table *table, Order order)
+{
+    const uint8_t **rows = PyMem_Malloc(table->count * sizeof *rows);
+    Walk walk;
+    if (!rows)
+        return (PyErr_NoMemory(), NULL);
+    walk_from(&walk, table, order, 0);
+    for (size_t rank = 0; rank < table->count;) {
+        rows[rank] = walk_next(&walk);
+        if (!pause_after(&rank))
+            return (PyMem_Free(rows), NULL);
+    }
+    return rows;
+}
+
+static PyObject *objects_at(Table *self, PyObject *positions, int what)
+{
+    enum { LISTED_SHARE = 16 }; /* finding one row costs as much as listing this many */
+    PyObject *items = PySequence_List(positions);
+    size_t count = items ? PyList_GET_SIZE(items) : 0;
+    const uint8_t **rows = NULL;
+    if (count > (self->is_indexed ? self->count / LISTED_SHARE : 1) && !self->width && !(rows = list_rows(self, what & ROWS_SORTED ? BY_SCORE : BY_ORDER)))
+        Py_CLEAR(items);
+    for (size_t at = 0; items && at < count;) {
+        PyObject *position = PyList_GET_ITEM(items, at), *item = NULL;
+        Py_ssize_t rank = PyLong_AsSsize_t(position);
+        if (check_index(rank, self->count))
+            item = rows ? row_object(self, rows[rank], what) : object_at(self, position, what);
+        if (!item || PyList_SetItem(items, at, item) || !pause_after(&at))
+            Py_CLEAR(items);
+    }
+    PyMem_Free(rows);
+    return items;
+}
+
+static PyObject *Table_names_at(Table *self, PyObject *positions) { return objects_at(self, positions, ROW_NAMES); }
 
 /* Like a dict, a table does not have a name of another type. */
 static inline Place find_object(const Table *table, PyObject *name)
@@ -134,6 +175,47 @@ static int add_item(PyObject *self, PyObject *item)
         return put_objects((Table *)self, PyTuple_GET_ITEM(item, 0), PyTuple_GET_ITEM(item, 1));
     PyErr_SetString(PyExc_TypeError, "expected tuples of two items");
     return -1;
+}
+
+/* An EncodeRow for an iterator over members, or over members with their scores. */
+static size_t encode_next_item(Table *table, void *items, uint8_t *to)
+{
+    PyObject *item = PyIter_Next(items), *member = item;
+    Element name;
+    size_t size = 0;
+    double score = 0;
+    if (!item)
+        return PyErr_Occurred() ? 0 : (PyErr_SetString(PyExc_ValueError, "fewer items than their length says"), 0);
+    if (table->kind == SCORE_TABLE && !(PyTuple_Check(item) && PyTuple_GET_SIZE(item) == 2)) {
+        PyErr_SetString(PyExc_TypeError, "expected tuples of two items");
+    } else if (table->kind == SCORE_TABLE) {
+        member = PyTuple_GET_ITEM(item, 0);
+        score = PyFloat_AsDouble(PyTuple_GET_ITEM(item, 1)) + 0.0; /* -0.0 becomes 0.0 */
+    }
+    if (!PyErr_Occurred() && read_element(member, &name) && (size = encode_element(to, name)))
+        table->had_references |= name.size > INLINE_MAX;
+    Py_DECREF(item);
+    if (size && table->kind == SCORE_TABLE) { /* as row_score() reads it */
+        uint8_t *length = to + size++;
+        uint64_t bits;
+        memcpy(&bits, &score, sizeof bits);
+        for (*length = 0; bits; bits <<= 8, ++*length)
+            to[size++] = (uint8_t)(bits >> 56);
+    }
+    return size;
+}
+
+static PyObject *Table_from_distinct(PyTypeObject *type, PyObject *given)
+{
+    Py_ssize_t count = PyObject_Size(given);
+    PyObject *items = count < 0 ? NULL : PyObject_GetIter(given), *self = items ? Table_new(type, NULL, NULL) : NULL;
+    Table *table = (Table *)self;
+    if (self && !(count <= PACKED_ROWS_MAX ? add_all(self, items, add_item) >= 0 : append_rows(table, count, encode_next_item, items) && sort_rows(table))) {
+        table_clear(table);
+        Py_CLEAR(self);
+    }
+    Py_XDECREF(items);
+    return self;
 }
 
 static Py_ssize_t Table_length(PyObject *self) { return table_behind(self)->count; }
@@ -207,15 +289,15 @@ static PyObject *Mapping_names_by_crc(PyObject *self, PyObject *args)
     unsigned long long low, high;
     size_t start = 0, stop = table->count;
     PyObject *names;
-    Walk walk;
+    LongWalk walk;
     if (!PyArg_ParseTuple(args, "KK", &low, &high) || !(names = PyList_New(0)))
         return NULL;
     if (table->is_indexed) {
         start = tree_search(&indexes_of(table)->by_name, low, EMPTY_ELEMENT, NULL);
         stop = tree_search(&indexes_of(table)->by_name, high, EMPTY_ELEMENT, NULL);
     }
-    for (walk_from(&walk, table, table->is_indexed ? BY_NAME : BY_ORDER, start); names && start < stop; start++) {
-        Element name = decode_element(walk_next(&walk));
+    for (long_walk_from(&walk, table, table->is_indexed ? BY_NAME : BY_ORDER, start, stop); names && start < stop; start++) {
+        Element name = decode_element(long_walk_next(&walk));
         uint64_t crc = table->is_indexed ? low : crc32_of(name);
         PyObject *item = low <= crc && crc < high ? bytes_of_element(name) : NULL;
         if (item ? PyList_Append(names, item) : PyErr_Occurred() != NULL)
@@ -264,23 +346,15 @@ static PyObject *Hash_pop(Table *self, PyObject *const *args, Py_ssize_t nargs)
     return value;
 }
 
-static PyObject *Hash_names_at(Table *self, PyObject *positions)
-{
-    PyObject *names = PySequence_List(positions);
-    for (Py_ssize_t i = 0; names && i < PyList_GET_SIZE(names); i++) {
-        PyObject *name = object_at(self, PyList_GET_ITEM(names, i), ROW_NAMES);
-        if (!name || PyList_SetItem(names, i, name) || ((i + 1) % PAUSE_EVERY == 0 && !pause_loop()))
-            Py_CLEAR(names);
-    }
-    return names;
-}
+static PyObject *Hash_items_at(Table *self, PyObject *positions) { return objects_at(self, positions, ROW_PAIRS); }
 
 static PyObject *Hash_compare(PyObject *self, PyObject *other, int op) { return compare_contents(self, other, op, &HashValueType, dict_of); }
 
 static PyMethodDef HASH_METHODS[] = {
     TABLE_METHODS,
     MAPPING_METHODS,
-    METHOD("names_at", Hash_names_at, METH_O),
+    METHOD("items_at", Hash_items_at, METH_O),
+    METHOD("names_at", Table_names_at, METH_O),
     METHOD("pop", Hash_pop, METH_FASTCALL),
     METHOD("popitem", Table_popitem, METH_NOARGS),
     METHOD("update", Hash_update, METH_O),
@@ -320,6 +394,8 @@ static PyMethodDef SET_METHODS[] = {
     METHOD("add", Set_add, METH_O),
     METHOD("at", Set_at, METH_O),
     METHOD("discard", Table_remove, METH_O),
+    METHOD("from_distinct", Table_from_distinct, METH_O | METH_CLASS),
+    METHOD("names_at", Table_names_at, METH_O),
     METHOD("names_by_crc", Mapping_names_by_crc, METH_VARARGS),
     METHOD("pop_at", Set_pop_at, METH_O),
     METHOD("slice", Set_slice, METH_FASTCALL),
@@ -349,17 +425,44 @@ static PyObject *ZSet_items(PyObject *self, PyObject *Py_UNUSED(none)) { return 
 
 static PyObject *ZSet_at(Table *self, PyObject *rank) { return object_at(self, rank, ROW_PAIRS | ROWS_SORTED); }
 
+static PyObject *ZSet_items_at(Table *self, PyObject *ranks) { return objects_at(self, ranks, ROW_PAIRS | ROWS_SORTED); }
+
 static PyObject *ZSet_slice(Table *self, PyObject *const *args, Py_ssize_t nargs) { return slice_rows(self, args, nargs, ROW_PAIRS | ROWS_SORTED); }
+
+static PyObject *ZSet_members(Table *self, PyObject *const *args, Py_ssize_t nargs) { return slice_rows(self, args, nargs, ROW_NAMES | ROWS_SORTED); }
+
+/* Remove the rows of which a list was made. Return false on an exception. */
+static int remove_listed(Table *self, PyObject *items)
+{
+    for (size_t at = 0; at < (size_t)PyList_GET_SIZE(items);) {
+        (void)remove_returned(self, PyList_GET_ITEM(items, at));
+        if (!pause_after(&at))
+            return 0;
+    }
+    return 1;
+}
 
 static PyObject *ZSet_pop_span(Table *self, PyObject *const *args, Py_ssize_t nargs)
 {
-    PyObject *pairs = ZSet_slice(self, args, nargs);
-    for (Py_ssize_t i = 0; pairs && i < PyList_GET_SIZE(pairs); i++) {
-        (void)remove_returned(self, PyList_GET_ITEM(pairs, i));
-        if ((i + 1) % PAUSE_EVERY == 0 && !pause_loop())
-            Py_CLEAR(pairs);
-    }
+    Span span = whole_table(self, ROW_PAIRS | ROWS_SORTED);
+    PyObject *pairs = read_span(args, nargs, self->count, &span.start, &span.stop) ? list_span(span) : NULL;
+    if (pairs && !(is_worth_sweeping(self, span.stop - span.start) ? sweep_span(self, span.start, span.stop) : remove_listed(self, pairs)))
+        Py_CLEAR(pairs);
     return pairs;
+}
+
+static PyObject *ZSet_remove_span(Table *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    Py_ssize_t start, stop;
+    int done = read_span(args, nargs, self->count, &start, &stop);
+    if (done && is_worth_sweeping(self, stop - start))
+        return sweep_span(self, start, stop) ? Py_NewRef(Py_None) : NULL;
+    for (; done && start < stop; stop -= PAUSE_EVERY) {
+        PyObject *names = fetch_rows((PyObject *)self, start, Py_MIN(stop, start + PAUSE_EVERY), ROW_NAMES | ROWS_SORTED);
+        done = names && remove_listed(self, names);
+        Py_XDECREF(names);
+    }
+    return done ? Py_NewRef(Py_None) : NULL;
 }
 
 static PyObject *ZSet_rank(Table *self, PyObject *member)
@@ -399,11 +502,15 @@ static PyMethodDef ZSET_METHODS[] = {
     METHOD("at", ZSet_at, METH_O),
     METHOD("count_before", ZSet_count_before, METH_FASTCALL),
     METHOD("count_up_to", ZSet_count_up_to, METH_O),
+    METHOD("from_distinct", Table_from_distinct, METH_O | METH_CLASS),
     METHOD("items", ZSet_items, METH_NOARGS),
+    METHOD("items_at", ZSet_items_at, METH_O),
+    METHOD("members", ZSet_members, METH_FASTCALL),
     METHOD("pop_span", ZSet_pop_span, METH_FASTCALL),
     METHOD("popitem", Table_popitem, METH_NOARGS),
     METHOD("rank", ZSet_rank, METH_O),
     METHOD("remove", Table_remove, METH_O),
+    METHOD("remove_span", ZSet_remove_span, METH_FASTCALL),
     METHOD("score", ZSet_score, METH_O),
     METHOD("slice", ZSet_slice, METH_FASTCALL),
     {NULL, NULL, 0, NULL},

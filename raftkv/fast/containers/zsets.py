@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
 from typing import Final
 
@@ -267,6 +267,11 @@ class ZSet:
         self._scores = Scores((member, score + 0.0) for member, score in pairs)
         self._index: _OrderedIndex | None = None
 
+    @classmethod
+    def from_distinct(cls, pairs: Collection[tuple[bytes, float]], /) -> ZSet:
+        """Create a sorted set in which no member repeats. The C type builds it faster than its constructor."""
+        return cls(pairs)
+
     def memory(self, samples: int) -> int:
         """Return the bytes in use, extrapolated from ``samples`` members (0 for all)."""
         containers = [self, self._scores, *(() if self._index is None else self._index.containers())]
@@ -374,6 +379,10 @@ class ZSet:
         """Return the member and score at ``rank``, which must be in ``range(len(self))``."""
         return self._ordered().at(rank)
 
+    def items_at(self, ranks: Sequence[int], /) -> list[tuple[bytes, float]]:
+        """Like :meth:`at`, for several ranks."""
+        return [*map(self._ordered().at, ranks)]
+
     def count_before(self, score: float, member: bytes) -> int:
         """Return the number of members before (score, member), which need not be present itself."""
         return self._ordered().rank(score, member)
@@ -385,6 +394,15 @@ class ZSet:
     def slice(self, start: int, stop: int) -> list[tuple[bytes, float]]:
         """Return the members and scores at ranks ``start`` to ``stop`` (exclusive). O(log n + number returned)."""
         return self._ordered().entries(start, stop) if start < stop else []
+
+    def members(self, start: int, stop: int) -> list[bytes]:
+        """Like :meth:`slice`, without the scores."""
+        return [member for member, _ in self.slice(start, stop)]
+
+    def remove_span(self, start: int, stop: int) -> None:
+        """Remove the members of a span, without holding them all at once."""
+        for left in range(stop - start, 0, -CHUNK):
+            self.pop_span(start, start + min(left, CHUNK))
 
     def pop_span(self, start: int, stop: int) -> list[tuple[bytes, float]]:
         """Like :meth:`slice`, and remove those members."""

@@ -8,8 +8,10 @@ from zlib import crc32
 import pytest
 
 from raftkv.commands.registry import Context, lookup
+from raftkv.commands.request_memory import RequestMemory, elements_max
 from raftkv.commands.traits import ExecutedCommand
-from raftkv.fast import HashValue, ZSet
+from raftkv.errors import LimitError
+from raftkv.fast import HashValue, IndexedSet, ZSet
 from raftkv.machine.batch import header, plain
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_command
@@ -145,3 +147,43 @@ def test_trimming_by_blocks_equals_trimming_by_entries(seed):
         for ours, theirs in zip(stream.groups.values(), model.groups.values(), strict=True):
             idle = [[entry.entry_id for entry in group.by_idle_time(bool, ID_MAX)] for group in (ours, theirs)]
             assert idle[0] == idle[1]
+
+
+@pytest.mark.parametrize("order", ["ASC", "DESC"])
+@pytest.mark.parametrize("count", [1, 5, 100])
+def test_a_stored_search_with_a_count_is_the_start_of_the_whole_search(order, count):
+    ctx = context(ZSet((name, 3479099956230698 + at % 900) for at, name in enumerate(NAMES[:2000])), V10)
+    search = f"k FROMMEMBER m400 BYRADIUS 1 km {order} STOREDIST"
+    run(ctx, f"GEOSEARCHSTORE all {search}")
+    assert run(ctx, f"GEOSEARCHSTORE some {search} COUNT {count}")[0] == count
+    assert list(ctx.db.get(b"some").scores.items()) == list(ctx.db.get(b"all").scores.items())[:count]
+
+
+@pytest.mark.parametrize("limit", [0, 1, 400, 1000, 5000, SIZE])
+def test_the_size_of_an_intersection_up_to_a_limit(limit):
+    ctx = context(IndexedSet(NAMES), V10)
+    ctx.db.set(b"other", IndexedSet(name + b"x" * (at % 2) for at, name in enumerate(NAMES)))
+    for name in "SINTERCARD", "ZINTERCARD":
+        assert run(ctx, f"{name} 2 k other LIMIT {limit}")[0] == min(limit or SIZE, SIZE // 2)
+
+
+def test_a_union_is_in_order_of_first_appearance():
+    ctx = context(IndexedSet(NAMES[::2]), V10)
+    ctx.db.set(b"other", IndexedSet(NAMES))
+    assert run(ctx, "SUNION k other")[0] == run(ctx, "SUNION k other k")[0] == NAMES[::2] + NAMES[1::2]
+
+
+@pytest.mark.parametrize("spare", [0, 5_000_000, 5_000_077])
+def test_a_search_knows_where_the_memory_budget_ends(spare):
+    ctx = Context(Keyspace())
+    ctx.memory = RequestMemory(spare, 0, tiers=False)
+    ctx.memory.hold(spare // 7)
+    ctx.require_elements(most := elements_max(ctx, 100), 100)
+    with pytest.raises(LimitError):
+        ctx.require_elements(most + 1, 100)
+
+
+def test_a_large_sample_begins_like_a_small_one():
+    few, many = (run(context(collection("HSCAN"), V10), f"HRANDFIELD k {count}")[0] for count in (3000, 15_000))
+    pairs, _ = run(context(collection("HSCAN"), V10), "HRANDFIELD k 15000 WITHVALUES")
+    assert (many[:3000], len(set(many)), pairs) == (few, 15_000, [(name, b"1") for name in many])

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from raftkv import fast
 from raftkv.errors import CommandError, ProtocolError, RaftKVError, WrongTypeError
-from raftkv.fast import plain
+from raftkv.fast import plain, plain_replies
+from raftkv.protocol import sizes
 from raftkv.protocol.decoder import ReplyParser, ResponseError
 from raftkv.protocol.encoder import encode, encode_command, encode_commands, encode_many, encode_short
 from raftkv.protocol.replies import NIL_ARRAY, OK, NamedPairs, Pairs, Push, Raw, SetReply, Verbatim
@@ -144,10 +145,30 @@ any_reply = st.recursive(
 )
 
 
+def encoded_in_python(value, proto):
+    with patch.multiple(fast, encode_reply=plain.encode_reply, encode_parts=plain_replies.encode_parts):
+        return encode_many([value], proto)
+
+
+@pytest.mark.parametrize("proto", [2, 3])
+def test_long_replies_are_encoded_and_measured_as_in_python(proto):
+    deep = [b"innermost"]
+    for _ in range(20):
+        deep = [{b"name": deep}]
+    items = [b"%040d" % number for number in range(5000)]
+    items[2500:2500] = [deep, *(row[0] for row in TABLE), *map(bytes, (1024, 1025, 70_000)), sizes.LongStatus("long")]
+    pairs = list(enumerate(items))
+    for value in items, [b"0", items], SetReply(items), dict(pairs), Pairs(pairs), NamedPairs(pairs):
+        assert encode(value, proto) == encoded_in_python(value, proto)
+        assert sizes.payload_bytes(value) == sizes._measure(value)
+    with pytest.raises(TypeError, match="cannot be encoded"):
+        encode([*items, object()], proto)
+
+
 @given(any_reply, st.sampled_from([2, 3]), st.integers(-1, 200) | st.just(1 << 62))
 def test_a_short_reply_is_encoded_as_in_python_or_declined(value, proto, room):
-    with patch.object(fast, "encode_reply", plain.encode_reply):
-        expected = encode_many([value], proto)
+    expected = encoded_in_python(value, proto)
+    assert sizes.payload_bytes(value) == sizes._measure(value)
     assert encode(value, proto) == expected
     assert encode_short(value, proto, room) in ({None, expected} if len(expected) <= room else {None})
 
@@ -155,7 +176,9 @@ def test_a_short_reply_is_encoded_as_in_python_or_declined(value, proto, room):
 @pytest.mark.skipif(fast.FORM != "c", reason="Python encodes only flat short replies")
 def test_c_encodes_nested_replies_but_no_errors_cycles_or_long_replies():
     nested = [b"0", SetReply([b"a"]), Pairs([(b"m", 1.5)]), NamedPairs([(b"k", [{b"f": None}])]), NIL_ARRAY, OK, True]
-    assert [encode_short(nested, proto, 1000) for proto in (2, 3)] == [encode_many([nested], proto) for proto in (2, 3)]
+    assert [encode_short(nested, proto, 1000) for proto in (2, 3)] == [
+        encoded_in_python(nested, proto) for proto in (2, 3)
+    ]
     cycle = []
     cycle.append(cycle)
     for value in ([1, [CommandError("no")]], cycle, [bytes(1000)] * 1000, bytes(1 << 20)):
