@@ -291,9 +291,8 @@ def lpos(ctx: Context, argv: Argv) -> Reply:
     length = len(items)
     skip = min(abs(rank) - 1, length)
     wanted = length if count == 0 else min(count or 1, length)
-    offsets = _matches(ctx, items, argv[2], min(maxlen or length, length), (skip + wanted) * (1 if rank > 0 else -1))[
-        skip:
-    ]
+    most = skip + wanted if rank > 0 else -skip - wanted
+    offsets = _matches(ctx, items, argv[2], min(maxlen or length, length), most)[skip:]
     found = offsets if rank > 0 else [length - 1 - offset for offset in offsets]
     if count is None:
         return found[0] if found else None

@@ -32,7 +32,7 @@ LONG_TEXT: Final = frozenset({LongStatus, LongError})
 
 def exceeds(replies: Sequence[Reply], limit: int) -> bool:
     """Return whether the payload of the replies exceeds ``limit`` bytes. RESP framing is not counted."""
-    return payload_bytes(replies) > limit
+    return not SMALL.issuperset(map(type, replies)) and payload_bytes(replies) > limit
 
 
 def payload_bytes(reply: Reply) -> int:

@@ -12,8 +12,7 @@ import pytest
 
 from benchmarks.complexity import rows_of
 from benchmarks.complexity_rows import DATA_SETS
-from raftkv.commands import geo, lists, registry
-from raftkv.commands.zsets import ranges
+from raftkv.commands import geo, lists, registry, request_memory
 from raftkv.errors import CommandError
 from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.protocol.encoder import encode
@@ -68,7 +67,7 @@ def peak_of(node, call):
 @pytest.mark.extended
 @pytest.mark.parametrize("data", [data for data in DATA_SETS if data.linear], ids=lambda data: calls_of(data)[0])
 def test_a_command_on_a_large_value_fits_or_is_refused(monkeypatch, data):
-    for module in (registry, geo, lists, ranges):
+    for module in (registry, geo, lists, request_memory):
         monkeypatch.setattr(module, "UNCHECKED_ELEMENTS_MAX", 256)
     node, fill = Node(), iter(data.fill(SIZE))
     while batch := [[*call] for call in islice(fill, 500)]:

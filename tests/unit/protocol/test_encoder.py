@@ -145,6 +145,11 @@ any_reply = st.recursive(
 )
 
 
+def test_small_replies_fit_even_after_the_room_is_used_up():
+    assert not sizes.exceeds((1, None, OK), -1)
+    assert sizes.exceeds((b"",), -1)
+
+
 def encoded_in_python(value, proto):
     with patch.multiple(fast, encode_reply=plain.encode_reply, encode_parts=plain_replies.encode_parts):
         return encode_many([value], proto)
