@@ -360,6 +360,8 @@ def _matches_in_cells(
         examined = ctx.examined + 1 - start
         while start < stop:  # with ANY, the search stops before it reads most members
             end = min(start + size, stop)
+            if size == _BATCH_MAX:
+                ctx.expect(60 * size)
             for match in members_near(zset, start, end, *area):
                 ctx.examined = examined + match[3]
                 if match[2] is not None:

@@ -301,7 +301,7 @@ class Context(msgspec.Struct, eq=False):
         if count > UNCHECKED_ELEMENTS_MAX:
             if memory := self.memory or new_budget(self):
                 memory.require_elements(count, each, of)
-            self.expect(count * each)
+            self.expect(count * each // 2)
 
     def take_elements(self, count: int, each: int = ELEMENT_BYTES, *, of: Sequence[Any] = ()) -> None:
         """Like :meth:`require_elements`, for elements that the command removes, and that an undo log would keep."""
