@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 from raftkv.access.permissions import Rights
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
+from raftkv.errors import CommandError
 from raftkv.fast import ClientSocket
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 from raftkv.server.client_state.memory import Recipient
@@ -283,6 +284,10 @@ class Client:
             elif monotonic() - since > stuck_s:
                 self.close()
         return not self.closing
+
+    def no_database_error(self) -> CommandError:
+        """Return the reply to a data command while :attr:`deselected` is set."""
+        return CommandError(f"{self.deselected}, so this connection has no database; choose one with SELECT")
 
     def copy_handshake(self, source: Client) -> None:
         """Copy the handshake state (name, user, protocol, database, library) from ``source``."""

@@ -97,6 +97,11 @@ class PendingRequest:
         """The local clients that sent the rows."""
         return () if self.client is None else (self.client,)
 
+    @property
+    def sender(self) -> Client | None:
+        """The local client that waits for this row, even if the row is not counted as its command."""
+        return self.client
+
     def split(self) -> Iterable[PendingRequest]:
         """Return one request per row. Completing these takes the place of completing this request."""
         return (self,)
@@ -232,7 +237,9 @@ class PendingGroup(PendingRequest):
 class AtomicRead(PendingGroup):
     """A request for the read path whose commands see one state. ``done`` gets the list of their replies."""
 
-    __slots__ = ("_on_read", "may_give_way")
+    __slots__ = ("_on_read", "may_give_way", "sender")
+
+    sender: Client | None
 
     def __init__(
         self,
@@ -242,11 +249,11 @@ class AtomicRead(PendingGroup):
         on_read: Callable[[], None] = ignore,
     ) -> None:
         super().__init__(Group(TXN, database, len(commands), encode_commands(commands)), commands, 2, done)
-        self._on_read, self.may_give_way = on_read, False
+        self._on_read, self.may_give_way, self.sender = on_read, False, None
 
-    def allow_giving_way(self, proto: int, max_reply_bytes: int) -> None:
+    def allow_giving_way(self, sender: Client, max_reply_bytes: int) -> None:
         """Accept replies that come after further entries. They are then encoded already."""
-        self.may_give_way, self.proto, self.max_reply_bytes = True, proto, max_reply_bytes
+        self.may_give_way, self.sender, self.proto, self.max_reply_bytes = True, sender, sender.proto, max_reply_bytes
 
     def before_read(self) -> None:
         self._on_read()

@@ -74,7 +74,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     if _has_missed_sharding(node, client) and not _may_miss_sharding(client, command):
         raise BusyError(NOW_SHARDED)
     if client.deselected and _uses_selected_database(resolved):
-        raise CommandError(f"{client.deselected}, so this connection has no database; choose one with SELECT")
+        raise client.no_database_error()
     if client.transaction is not None and ("no_multi" in command.flags or selects_branch(command, argv)):
         raise CommandError("Command not allowed inside a transaction")
     if client.transaction is not None and is_cluster_wide(node, client, command):

@@ -70,7 +70,7 @@ def _read_atomically(connection: Connection, commands: list[Argv], done: Applied
         if client.eventual:  # large replies may wait in a file, encoded for their client
             request.client, request.proto = client, client.proto
         elif is_all_data:  # server commands run on completion, and must see the same state
-            request.allow_giving_way(client.proto, connection.output.max_reply_bytes)
+            request.allow_giving_way(client, connection.output.max_reply_bytes)
         connection.dispatcher.send(READ, request)
 
     SlotFollower(connection, start, done, commands).run()

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from raftkv.commands.registry import Command
 from raftkv.config import Settings
-from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import RESULT
@@ -172,7 +172,7 @@ class Attempt:
     def _denial(self, resolved: ResolvedCommand) -> RaftKVError | None:
         access, client = self._node.access, self._client
         if client.deselected:
-            return CommandError(f"{client.deselected}, so this connection has no database; choose one with SELECT")
+            return client.no_database_error()
         try:
             access.check(client, resolved.command, resolved.argv)
         except RaftKVError as error:

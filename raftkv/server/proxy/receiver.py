@@ -327,7 +327,7 @@ class UpstreamReceiver(Dispatcher):
 
         note_slots()  # the reader of an eventual database does not call it
         request = AtomicRead([resolved.argv], database, self.connection.defer_reply(resolved, with_slots), note_slots)
-        request.allow_giving_way(self.client.proto, self.connection.output.max_reply_bytes)
+        request.allow_giving_way(self.client, self.connection.output.max_reply_bytes)
         self.connection.reader.add(request)
 
 

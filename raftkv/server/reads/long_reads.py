@@ -15,19 +15,21 @@ import math
 import os
 import signal
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
 from raftkv.fast import split_replies
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.results import EncodedReplies, RowResults, encode_replies
 from raftkv.platform.memory import faulted_bytes
+from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw
 from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import SCRIPT_NAME, PendingRequest, has_refusal
@@ -67,8 +69,10 @@ class CursorTable(Protocol):
 class _Summary(NamedTuple):
     """What a child sends after the replies."""
 
+    commands: int
+    """How many its request had in the end. A pipeline may have been cut (:mod:`.pacing`)."""
     size: int
-    """That of the replies, which are left out if they exceed the client's limit."""
+    """The size of the replies, which are left out if they exceed the client's limit."""
     misses: int
     has_errors: bool
     is_early: bool
@@ -94,6 +98,7 @@ class Finished(NamedTuple):
 
 Outcome: TypeAlias = Finished | float
 """A number means that the read must run again, and multiplies the time after which it forks."""
+FIRST_RUN: Final = 1.0
 FORK_AT_ONCE: Final = 0.0
 NEVER_FORK: Final = math.inf
 
@@ -113,7 +118,7 @@ class LongReads(Component):
         self._machine, self._ram, self._cursors, self._metrics = machine, ram, cursors, metrics
         self._children: dict[ChildOutput, tuple[asyncio.Task[None], int]] = {}
         """Each with the task that receives its result, and the :func:`faulted_bytes` at which it is killed."""
-        self._waiting: deque[Callable[[Outcome], None]] = deque()
+        self._waiting: dict[PendingRequest, Callable[[Outcome], None]] = {}
         self._running = b"", 0.0, NEVER_FORK
         """The commands of the current read, its start time and its patience."""
         self._parent: ChildOutput | None = None
@@ -131,13 +136,19 @@ class LongReads(Component):
             child.kill()
 
     def run(
-        self, context: Context, request: PendingRequest, raw: bytes, read: Callable[[], _T], patience: float = 1.0
+        self,
+        context: Context,
+        request: PendingRequest,
+        raw: bytes,
+        patience: float,
+        read: Callable[..., _T],
+        *args: int,
     ) -> _T:
         """Call ``read``, which runs the row ``raw`` of a request. Raises Suspended, which must go to :meth:`follow`."""
         self._running, context.give_way = (raw, time.monotonic(), patience), self._give_way
         found: _T | None = None
         try:
-            return (found := read())
+            return (found := read(*args))
         finally:
             context.give_way = None
             if self._parent is not None:
@@ -149,7 +160,7 @@ class LongReads(Component):
             return
         context.give_way = None
         # Scripts report to this node's ACL log and monitors, and SCRIPT KILL must reach them.
-        if self._allowance() < ALLOWANCE_BYTES_MIN or SCRIPT_NAME.search(raw):
+        if self._allowance() < ALLOWANCE_BYTES_MIN or _has_script(raw):
             self._metrics.long_reads["blocking"] += 1
             return
         if len(self._children) >= CHILDREN_MAX:
@@ -160,6 +171,7 @@ class LongReads(Component):
             self._metrics.long_reads["blocking"] += 1
             return
         if not child.is_this_process:
+            context.rng.seed(context.rng.getrandbits(128))  # or the next read would repeat the child's draws
             raise Suspended(child)
         self._parent, self._searched = child, len(indexing.searched)
         signal.signal(signal.SIGALRM, partial(_exit_beyond, self._allowance(), started + CHILD_S_MAX))
@@ -184,13 +196,13 @@ class LongReads(Component):
         is_early = context.keyspace.observed_expiry_ms > self._machine.stamp_ms
         cursors = self._cursors.export(context.opened_cursors)
         yield result.replies
-        yield encode_msgpack(_Summary(result.size, misses, bool(result.errors), is_early, cursors))
+        yield encode_msgpack(_Summary(request.count, result.size, misses, bool(result.errors), is_early, cursors))
         yield len(result.replies).to_bytes(8)
 
-    def follow(self, child: ChildOutput | None, done: Callable[[Outcome], None]) -> None:
+    def follow(self, request: PendingRequest, child: ChildOutput | None, done: Callable[[Outcome], None]) -> None:
         """Call ``done`` once a suspended read can go on."""
         if child is None:
-            self._waiting.append(done)
+            self._waiting[request] = done
         else:
             task = asyncio.get_running_loop().create_task(self._finish(child, done))
             self._children[child] = task, faulted_bytes() + self._allowance()
@@ -201,9 +213,10 @@ class LongReads(Component):
             outcome = await self._receive(child)
         del self._children[child]
         self._metrics.long_reads["forked" if isinstance(outcome, Finished) else "blocking"] += 1
-        while self._waiting and len(self._children) < CHILDREN_MAX:
-            with contain("read"):
-                self._waiting.popleft()(FORK_AT_ONCE)
+        for request in sorted(self._waiting, key=_has_hung_up):
+            if len(self._children) < CHILDREN_MAX:
+                with contain("read"):
+                    self._waiting.pop(request)(FORK_AT_ONCE)
         with contain("read"):
             done(outcome)
 
@@ -219,6 +232,17 @@ class LongReads(Component):
             return Finished(received.getvalue(), summary, self._cursors.adopt(summary.cursors))
         except (OSError, CommandError):
             return NEVER_FORK
+
+
+def _has_script(raw: bytes) -> bool:
+    commands = parse_commands(raw) if SCRIPT_NAME.search(raw) else ()
+    return any(unwrap_script(argv)[0].upper() in SCRIPTS for argv in commands)
+
+
+def _has_hung_up(request: PendingRequest) -> bool:
+    """Such a client has probably given up, but one that has only half-closed its connection needs the reply."""
+    recipient = None if request.sender is None else request.sender.recipient
+    return recipient is not None and not recipient.is_listening
 
 
 def _exit_beyond(bytes_max: int, deadline: float, *_signal: object) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from raftkv.commands.registry import Context, ReadingNode
-from raftkv.errors import InternalError, RaftKVError
+from raftkv.errors import BusyError, InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.results import EncodedReplies, RowResults, encode_replies
@@ -25,7 +25,7 @@ from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, Pe
 from raftkv.server.reads.cold_reads import ColdReads, Rerun, RunSlice, RunWhole
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.index_builder import IndexBuilder
-from raftkv.server.reads.long_reads import NEVER_FORK, Finished, LongReads, Outcome, Suspended
+from raftkv.server.reads.long_reads import FIRST_RUN, NEVER_FORK, Finished, LongReads, Outcome, Suspended
 from raftkv.server.reads.pacing import ReplyPacer
 from raftkv.server.telemetry import containment
 
@@ -249,12 +249,16 @@ class Reader:
             if pacer is not None and client is not None and pacer.must_wait(client):
                 pacer.wait(client, partial(self._gates.await_valid_state, self._hold(request, rerun, held)))
                 continue
+            outcome = self._outcomes.pop(request, FIRST_RUN)
+            if not isinstance(outcome, Finished) and (refusal := _refusal(request, outcome)) is not None:
+                request.fail(refusal)
+                continue
             context.db_index, context.user = request.database, "" if client is None else client.user
             context.opened_cursors, count, run_slice = (), request.count, None
-            if pacer is not None and request not in self._outcomes and (own := pacer.divisible(request)) is not None:
+            if pacer is not None and (own := pacer.divisible(request)) is not None:
                 request, run_slice = own, partial(pacer.run_slice, context, own)
             try:
-                if (found := self._execute(context, request, cold, rerun, run_slice)) is None:
+                if (found := self._execute(context, request, cold, rerun, run_slice, outcome)) is None:
                     continue
             except Suspended as suspended:
                 _discard_effects(context)
@@ -296,17 +300,24 @@ class Reader:
         cold: ColdReads | None,
         rerun: Rerun,
         run_slice: RunSlice | None,
+        outcome: Outcome,
     ) -> tuple[RowResults, int] | None:
         if request.raw is None:
             request.raw = encode_commands(request.commands)
-        if isinstance(outcome := self._outcomes.pop(request, 1.0), Finished):
+        if isinstance(outcome, Finished):
             context.opened_cursors = outcome.cursors
-            context.keyspace.observed_expiry_ms = self._machine.stamp_ms + 1 if outcome.summary.is_early else 0
-            return outcome.results(request)
+            if outcome.summary.commands < request.count and run_slice is not None:
+                request.cut(outcome.summary.commands)
+            if outcome.summary.commands >= request.count:
+                context.keyspace.observed_expiry_ms = self._machine.stamp_ms + 1 if outcome.summary.is_early else 0
+                return outcome.results(request)
+            _discard_effects(context)  # the child ran a slice, and the request can no longer be cut
+            outcome = FIRST_RUN
         request.before_read()
         run: RunWhole = partial(self._machine.runner.run_rows, context, request, writes=False)
         if self._long_reads is not None and request.may_give_way:
-            run = partial(self._long_reads.run, context, request, request.raw, run, outcome)
+            giving_way = partial(self._long_reads.run, context, request, request.raw, outcome)
+            run, run_slice = partial(giving_way, run), run_slice and partial(giving_way, run_slice)
         if cold is None or outcome == NEVER_FORK:  # after a fetch, it would fork and fail again
             return run_slice(request.count) if run_slice else run()
         return cold.run(context, request, rerun, run, run_slice)
@@ -326,7 +337,7 @@ class Reader:
             self._gates.await_valid_state(resume)
 
         assert self._long_reads is not None
-        self._long_reads.follow(suspended.child, done)
+        self._long_reads.follow(request, suspended.child, done)
 
     def _hold(
         self, request: PendingRequest, rerun: Rerun, held: dict[PendingRequest, list[PendingRequest]]
@@ -376,7 +387,7 @@ class Reader:
             if is_paced and (count > 1 or batch.socket_states[row].owner.client.is_relayed):
                 break
             try:
-                result = run() if long_reads is None else long_reads.run(context, batch, raw, run)
+                result = run() if long_reads is None else long_reads.run(context, batch, raw, FIRST_RUN, run)
             except Suspended as suspended:
                 _discard_effects(context)
                 self._suspended = suspended.with_traceback(None)
@@ -392,6 +403,17 @@ class Reader:
             size += result.size
             missed += result.misses
         return missed
+
+
+def _refusal(request: PendingRequest, outcome: Outcome) -> RaftKVError | None:
+    """Return why a read must not run any more, although it was admitted."""
+    if (sender := request.sender) is None:
+        return None
+    if sender.deselected and not all(argv[0].upper().startswith(b"BRANCH.") for argv in request.commands):
+        return sender.no_database_error()  # another branch may have got its number
+    if outcome != FIRST_RUN and sender.closing:
+        return BusyError("the connection is closing")
+    return None
 
 
 def _discard_effects(context: Context) -> None:

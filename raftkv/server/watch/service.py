@@ -72,6 +72,8 @@ class Watcher:
     """The index up to which all changes have been sent."""
     follows_moves: bool = False
     is_live: bool = False
+    is_recent: bool = False
+    """Whether it catches up from the backlog, and so need not wait for a replay of the log."""
     predates_shards: bool = False
     """Whether the watch began on an unsharded cluster. It ends at the first move, while the new shard's log is short."""
     buffered: bytearray | None = None
@@ -105,7 +107,8 @@ class WatchService(Component):
         self._observer = ContainedObserver(self._changes, self._on_failure)
         self._failed = False
         """Whether a change may have been missed."""
-        self._replays: asyncio.Task[None] | None = None
+        self._replays: dict[bool, asyncio.Task[None]] = {}
+        """By :attr:`Watcher.is_recent`."""
         self._progress_at = self._leader_seen_at = 0.0
         self._backlog = Backlog(machine)
 
@@ -147,8 +150,8 @@ class WatchService(Component):
         client.on_close(self, self.forget, on_reset=True)
         self._interests.add(watcher, watcher.interests)
         self._machine.observe(self._observer, wanted=True)
-        if not watcher.is_live and (self._replays is None or self._replays.done()):
-            self._replays = asyncio.create_task(self._replay_all())
+        if not watcher.is_live:
+            self._await_replay(watcher)
         return watcher.sent_index
 
     def is_live(self, client: Client) -> bool:
@@ -306,15 +309,28 @@ class WatchService(Component):
             raise ProtocolError(f"the interests of watchers cannot be read: {error}") from None
         self._backlog.follow(interests, self._monotonic())
 
-    async def _replay_all(self) -> None:
+    def _await_replay(self, watcher: Watcher) -> None:
+        watcher.is_recent = is_recent = self._backlog.covers(watcher.interests, watcher.sent_index)
+        if is_recent not in self._replays or self._replays[is_recent].done():
+            self._replays[is_recent] = asyncio.create_task(self._replay_all(is_recent=is_recent))
+
+    async def _replay_all(self, *, is_recent: bool) -> None:
         with contain("listener", self._fail_all):
-            await self._catch_up()
+            await (self._catch_up_from_backlog() if is_recent else self._catch_up())
+
+    def _behind(self, *, is_recent: bool) -> list[Watcher]:
+        return [item for item in self._watchers.values() if not item.is_live and item.is_recent == is_recent]
+
+    async def _catch_up_from_backlog(self) -> None:
+        while True:
+            for watcher in self._behind(is_recent=True):
+                self._await_replay(watcher)  # the backlog may have moved on
+            if not (behind := self._behind(is_recent=True)):
+                return
+            await self._replay(None, min(watcher.sent_index for watcher in behind) + 1, behind)
 
     async def _catch_up(self) -> None:
-        while behind := [watcher for watcher in self._watchers.values() if not watcher.is_live]:
-            if recent := [watcher for watcher in behind if self._backlog.covers(watcher.interests, watcher.sent_index)]:
-                await self._replay(None, min(watcher.sent_index for watcher in recent) + 1, recent)
-                continue
+        while behind := self._behind(is_recent=False):
             oldest = min(watcher.sent_index for watcher in behind)
             try:
                 base = await self._replayer.find_base(oldest + 1)
@@ -367,9 +383,9 @@ class WatchService(Component):
 
     async def stop(self) -> None:
         """Cancel any replay in progress."""
-        if self._replays is not None:
-            self._replays.cancel()
-            await asyncio.gather(self._replays, return_exceptions=True)
+        for task in self._replays.values():
+            task.cancel()
+        await asyncio.gather(*self._replays.values(), return_exceptions=True)
 
 
 def _size(changes: list[Change]) -> int:

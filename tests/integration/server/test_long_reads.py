@@ -23,6 +23,7 @@ from raftkv.server.reads.long_reads import CHILDREN_MAX
 from tests.injected.long_reads import fork_at_once, hold_children, limit_allowance
 
 READ = ("JSON.GET", "doc", "$.n")
+PACED = {"maxmemory_clients": "32mb"}
 
 
 def counted(connection, mode):
@@ -68,16 +69,23 @@ def start(make_cluster):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("settings", [{}, {"maxmemory": "64mb", "maxmemory_policy": "tier"}], ids=["memory", "tier"])
+@pytest.mark.parametrize(
+    "settings", [{}, {"maxmemory": "64mb", "maxmemory_policy": "tier"}, PACED], ids=["memory", "tier", "paced"]
+)
 def test_others_go_on_and_later_commands_of_the_client_wait(start, children, settings):
     other, reader, *_ = start(children.patch, **settings)
-    send(reader, READ, ("GET", "k"), ("GET", "doc"))
+    send(reader, READ, ("MGET", "k", "eval"), ("GET", "doc"))
     children.held()
     send(reader, ("INCR", "k"))
     other.request("JSON.SET", "doc", "$.n", 2)
     assert (other.request("INCR", "k"), other.request("GET", "k")) == (1, b"1")
     children.release()
-    assert [reader.read(), reader.read(), str(reader.read())[:9], reader.read()] == [b"[1]", None, "WRONGTYPE", 2]
+    assert [reader.read(), reader.read(), str(reader.read())[:9], reader.read()] == [
+        b"[1]",
+        [None, None],
+        "WRONGTYPE",
+        2,
+    ]
     assert (counted(other, "forked"), counted(other, "blocking")) == (1, 0)
 
 
@@ -102,6 +110,42 @@ def test_further_reads_wait_for_a_child(start, children):
     other.request("JSON.SET", "doc", "$.n", 2)
     children.release()
     assert sorted(reader.read() for reader in readers) == [b"[1]"] * CHILDREN_MAX + [b"[2]"] * (CHILDREN_MAX + 1)
+
+
+def test_a_paced_pipeline_goes_on_after_each_slice_of_a_child(start):
+    db, *_ = start(Patch.of(fork_at_once), **PACED)
+    values = [bytes([number]) * 200_000 for number in range(3)]
+    db.request("RPUSH", "list", *values)
+    send(db, *(command for at in range(3) for command in (READ, ("LINDEX", "list", at))))
+    assert [(db.read(), db.read()) for _ in values] == [(b"[1]", value) for value in values]
+    assert counted(db, "forked") == 3
+
+
+def test_random_replies_of_children_differ(start):
+    db, *_ = start(Patch.of(fork_at_once))
+    for number in range(2):
+        db.request("VADD", "v", "VALUES", 1, 1, number)
+    assert db.request("VRANDMEMBER", "v", -100) != db.request("VRANDMEMBER", "v", -100)
+    assert counted(db, "forked") == 2
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_waiting_read_does_not_run_once_its_branch_or_client_has_gone(start, children, is_killed):
+    other, reader, *busy = start(children.patch)
+    other.request("BRANCH.CREATE", "first")
+    reader.request("SELECT", "branch:first")
+    number = reader.request("CLIENT", "ID")
+    for connection in (busy := busy[:CHILDREN_MAX]):
+        send(connection, READ)
+    children.held(CHILDREN_MAX)
+    send(reader, READ)
+    wait_until(lambda: b"json.get" in other.request("CLIENT", "LIST", "ID", number), "the read has arrived")
+    other.request(*(("CLIENT", "KILL", "ID", number) if is_killed else ("BRANCH.DROP", "first")))
+    other.request("BRANCH.CREATE", "second")
+    children.release()
+    assert [connection.read() for connection in busy] == [b"[1]"] * CHILDREN_MAX
+    assert is_killed or "was dropped" in reader.read()
+    assert (other.request(*READ), counted(other, "forked")) == (b"[1]", CHILDREN_MAX + 1)
 
 
 def test_the_node_repeats_a_read_whose_child_is_killed(start, children):
