@@ -115,7 +115,7 @@ def diff(ctx: Context, argv: Argv) -> Reply:
     sides, matches = Comparison(ctx.keyspace, header), compile_glob(options.pattern)
     found: list[Reply] = []
     cursor = work = 0
-    for slot, rows in base.by_slot(options.cursor):  # a page holds whole slots, as in SCAN
+    for slot, rows in base.by_slot(options.cursor):  # a page holds whole slots
         if len(found) >= options.keys_max or work >= _DIFF_WORK_MAX:
             cursor = slot
             break

@@ -1,8 +1,6 @@
 """KEYS, SCAN and RANDOMKEY.
 
-A SCAN cursor is the number of the next hash slot to visit. A key never changes its slot, so a key that exists
-throughout the scan is returned exactly once, whatever else changes and whichever node serves each call. The cost is
-that a call returns whole slots, so it may return more than COUNT keys.
+:mod:`raftkv.commands.scan_cursors` describes the order of a scan.
 https://redis.io/docs/latest/commands/scan/
 """
 
@@ -11,14 +9,15 @@ from __future__ import annotations
 from bisect import bisect_right
 from itertools import accumulate, compress, islice, repeat, tee
 from typing import Final
+from zlib import crc32
 
-from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.glob import Matcher, compile_glob, is_literal, literal_prefix
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Merge, Route, Routing, all_shards
 from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
+from raftkv.commands.scan_cursors import CRC_END, cursor_at, has_inner_cursors, page_end, position_at
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.fast import KeyTable, has_prefix
 from raftkv.protocol.replies import Reply
@@ -26,6 +25,8 @@ from raftkv.rules import versioned
 from raftkv.store.keyspace import type_name
 from raftkv.store.slots import SLOTS
 
+_WHOLE_SLOT_MAX: Final = 32
+"""A slot with up to this many keys is returned in one page, whatever COUNT is."""
 _DRAWS: Final = 100
 """The number of expired keys that RANDOMKEY may draw before it falls back to the first live key."""
 
@@ -80,13 +81,12 @@ def _parse_options(args: list[bytes]) -> tuple[int, Matcher | None, str | None]:
     return count, match, wanted
 
 
+@versioned
 def _scan_cost(run: ExecutedCommand) -> int:
     if not isinstance(run.reply, list) or not run.db.size:
         return 500
-    slots = max((int(run.reply[0]) or SLOTS) - costs.integer_at(run.argv, 1), 0)
-    return (
-        500 + slots * 30 + min(costs.integer_option(run.argv, b"COUNT", 10) + run.db.size // SLOTS, run.db.size) * 150
-    )
+    slots = page_end(run.reply[0])[0] - position_at(parse_cursor(run.argv[1]))[0]
+    return 500 + slots * 30 + run.examined * 150
 
 
 @command(
@@ -99,34 +99,67 @@ def _scan_cost(run: ExecutedCommand) -> int:
     complexity="O(COUNT) per call, O(N) for a full iteration",
     summary="Iterate over the keys of the database. Cursor 0 starts and ends the iteration.",
     script_cost=_scan_cost,
-    routing=Routing(Route.CURSOR, parse=lambda argv: min(parse_cursor(argv[1]), SLOTS - 1)),
+    routing=Routing(Route.CURSOR, parse=lambda argv: min(position_at(parse_cursor(argv[1]))[0], SLOTS - 1)),
 )
 def scan(ctx: Context, argv: Argv) -> Reply:
-    slot = parse_cursor(argv[1])
+    cursor = parse_cursor(argv[1])
     count, match, wanted = _parse_options(argv[2:])
     db = ctx.db
     if not db.size:
         return [b"0", []]
-    slot, found = _walk_slots(ctx, slot, count)
+    cursor, found = _walk_slots(ctx, cursor, count)
     if match is not None:
         found = list(filter(match, found))
     if wanted is not None:
         found = [name for name in found if type_name(db.stored(name)).lower() == wanted]
-    return [b"%d" % slot if slot < SLOTS else b"0", found]
+    return [b"%d" % cursor, found]
 
 
 @versioned
-def _walk_slots(ctx: Context, slot: int, count: int) -> tuple[int, list[bytes]]:
-    """Return the next slot to visit, and the keys of as many slots as hold ``count`` keys."""
+def _walk_slots(ctx: Context, cursor: int, count: int) -> tuple[int, list[bytes]]:
+    """Return the next cursor, and the unexpired ones among about ``count`` keys.
+
+    Expired keys count too. Otherwise one call could traverse every key that is awaiting removal.
+    """
     found: list[bytes] = []
     db, visited = ctx.db, 0
+    slot, crc = position_at(cursor)
     while slot < SLOTS and visited < count:
         if size := len(db.bucket(slot)):
-            found += db.keys_in_slot(slot)
-            # Count expired keys too. Otherwise one call could traverse every key that is awaiting removal.
-            visited += size
-        slot += 1
-    return slot, found
+            if crc or (size > _WHOLE_SLOT_MAX and size > count - visited and _may_split_slots(ctx, cursor)):
+                crc, names = _part_of_slot(db.bucket(slot), crc, count - visited)
+                found += db.alive_among(slot, names)
+                visited += len(names)
+                if crc < CRC_END:
+                    break
+            else:
+                found += db.keys_in_slot(slot)
+                visited += size
+        slot, crc = slot + 1, 0
+    ctx.examined += visited
+    return cursor_at(slot, crc), found
+
+
+def _may_split_slots(ctx: Context, cursor: int) -> bool:
+    """Return whether the reply may have an inner cursor.
+
+    Proxies and Python clients of earlier releases would send one to the wrong shard, and miss keys. So a shard gives an
+    inner cursor only in reply to another.
+    """
+    return cursor >= SLOTS or (ctx.keyspace.slot_states is None and has_inner_cursors(ctx.keyspace.cluster_version))
+
+
+def _part_of_slot(table: KeyTable, crc: int, count: int) -> tuple[int, list[bytes]]:
+    """Return the CRC-32 at which to go on, and about ``count`` keys from ``crc`` up to there."""
+    names: list[bytes] = []
+    width = CRC_END * count // len(table) + 1
+    while crc < CRC_END and 2 * len(names) < count:
+        names += table.names_by_crc(crc, crc := min(crc + width, CRC_END))
+        width *= 2
+    if len(names) > 2 * count:  # a client that deletes what it scans leaves the rest denser than the average
+        crc = sorted(map(crc32, names))[count - 1] + 1
+        names = [name for name in names if crc32(name) < crc]
+    return crc, sorted(names)
 
 
 @command(

@@ -1,4 +1,5 @@
 #include "key_table.h"
+#include "key_order.h"
 
 /* ---------------------------------------------------------------- hashing */
 static uint16_t crc16_table[256]; /* CRC16/XMODEM, as in Redis Cluster */
@@ -149,6 +150,7 @@ static int keys_rebuild(KeyTable *table)
             append_row(&built, table->rows[at]);
         else if (table->holds)
             built.rows[built.used++] = table->rows[at];
+    forget_key_order(table);
     data_free(table->rows);
     table->rows = built.rows;
     table->used = built.used;
@@ -163,6 +165,7 @@ static inline void shrink_if_sparse(KeyTable *table)
     if (table->holds)
         return;
     if (!table->count) {
+        forget_key_order(table);
         data_free(table->rows);
         table->rows = NULL;
         table->used = table->capacity = 0;
@@ -292,6 +295,7 @@ int keys_put_at(KeyTable *table, size_t position, const Key *key, Element value,
         number++;
     set_bucket(table, number, (uint32_t)position);
     admit_record(table, row->record);
+    restore_key_order(table, (uint32_t)position);
     table->count++;
     return 1;
 }

@@ -35,7 +35,8 @@ typedef struct {
     uint32_t expiring;              /* the keys that have a deadline */
     uint32_t is_frozen : 1;         /* the table is the empty one that all unused slots share */
     uint32_t kept_holes : 1;        /* the last rebuild did, because positions were held */
-    uint32_t holds : 30;            /* see keys_hold() */
+    uint32_t has_crc_index : 1;     /* see key_order.h */
+    uint32_t holds : 29;            /* see keys_hold() */
 } KeyTable;
 
 /* A name to look up. */

@@ -1,5 +1,6 @@
 /* The Python interface of key_table.h, and the functions of raftkv.fast that take a table. */
 #include "containers/containers.h"
+#include "key_order.h"
 #include "ledger.h"
 #include "module.h"
 #include <structmember.h>
@@ -163,6 +164,12 @@ static PyObject *KeyTable_deadlines(KeyTable *self, PyObject *Py_UNUSED(none))
             Py_CLEAR(found);
     }
     return found;
+}
+
+static PyObject *KeyTable_names_by_crc(KeyTable *self, PyObject *args)
+{
+    unsigned long long low, high;
+    return PyArg_ParseTuple(args, "KK", &low, &high) ? keys_by_crc(self, low, high) : NULL;
 }
 
 static int read_table(PyObject *given)
@@ -377,6 +384,7 @@ static int KeyTable_traverse(KeyTable *self, visitproc visit, void *arg)
 static int KeyTable_clear(KeyTable *self)
 {
     const KeyTable old = *self;
+    forget_key_order(self);
     self->rows = NULL;
     self->count = self->used = self->capacity = self->expiring = 0;
     for (uint32_t at = 0; at < old.used; at++)
@@ -398,6 +406,7 @@ static void KeyTable_dealloc(KeyTable *self)
 static PyMethodDef KEY_TABLE_METHODS[] = {
     KEY_TABLE_METHOD(get, METH_O),
     KEY_TABLE_METHOD(deadline, METH_O),
+    KEY_TABLE_METHOD(names_by_crc, METH_VARARGS),
     KEY_TABLE_METHOD(values, METH_NOARGS),
     KEY_TABLE_METHOD(items, METH_NOARGS),
     KEY_TABLE_METHOD(deadlines, METH_NOARGS),

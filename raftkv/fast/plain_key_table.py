@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from sys import getsizeof
 from typing import Any, Final
 
+from raftkv.fast.containers.crc_index import CrcIndexed
 from raftkv.fast.containers.positions import Positions
 
 _MARSHAL_VERSION: Final = 2
@@ -26,13 +27,13 @@ def key_slot(key: bytes, /) -> int:
     return crc_hqx(key, 0) & 0x3FFF
 
 
-class KeyTable:
+class KeyTable(CrcIndexed):
     """Maps keys to values and optional deadlines, in insertion order. A deadline of 0 counts as none.
 
     The C type returns a new object for a short string each time, so compare strings with :meth:`shares`, not ``is``.
     """
 
-    __slots__ = ("_deadlines", "_holds", "_is_frozen", "_positions", "_values")
+    __slots__ = ("_crc_index", "_deadlines", "_holds", "_is_frozen", "_positions", "_values")
 
     def __init__(self, *, frozen: bool = False) -> None:
         """A ``frozen`` table stays empty, so that all unused slots can share it."""
@@ -40,6 +41,7 @@ class KeyTable:
         self._deadlines: dict[bytes, int] = {}
         self._is_frozen = frozen
         self._holds = 0
+        self._crc_index = None
         self._positions: Positions | None = None
 
     def __len__(self) -> int:
@@ -122,6 +124,8 @@ class KeyTable:
         self._values[key] = value
         if is_new and self._positions is not None:
             self._positions.append(key)
+        if is_new and self._crc_index is not None:
+            self._index_name(key)
         return is_new
 
     def set_deadline(self, key: bytes, at_ms: int | None, /) -> int | None:

@@ -207,7 +207,7 @@ class _Keys(_EverySlot):
 class _ScanStep(Merger):
     """One step of a scan. It goes to the owner of the cursor's slot, and ends where that shard's slots end.
 
-    A cursor is a slot. The higher bits of SCHEMA.SCAN's cursors are a position within that slot.
+    A cursor is a slot. Any higher bits are a position within that slot.
     """
 
     def __init__(self, argv: Sequence[bytes], cursor: bytes) -> None:
@@ -277,7 +277,7 @@ def merger_of(argv: Sequence[bytes], rng: Random) -> Merger:
     match [argv[0].upper(), *argv[1:]]:
         case [b"KEYS", *_]:
             return _Keys(argv)
-        case [b"SCAN", cursor, *_] if _is_cursor(cursor) and int(cursor) < SLOTS:
+        case [b"SCAN", cursor, *_] if _is_cursor(cursor) and (int(cursor) < SLOTS or int(cursor) // SLOTS >> 32 == 1):
             return _ScanStep(argv, cursor)
         case [b"SCHEMA.SCAN", _, cursor, *_] if _is_cursor(cursor):
             return _ScanStep(argv, cursor)

@@ -27,7 +27,7 @@ def _walk_slots(ctx: Context, slot: int, count: int) -> tuple[int, list[bytes]]:
         if len(ctx.db.bucket(slot)):
             found += ctx.db.keys_in_slot(slot)
         slot += 1
-    return slot, found
+    return slot if slot < SLOTS else 0, found
 
 
 @replaces(args.counter_reply)

@@ -407,7 +407,7 @@ class EventualDatabases:
     def _context(self, database: int) -> Context:
         self._raise_format()
         keyspace = self.store.keyspace
-        keyspace.now_ms = self.store.clock.now_ms
+        keyspace.now_ms, keyspace.cluster_version = self.store.clock.now_ms, self._machine.cluster_version
         return Context(
             keyspace,
             database,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Sequence
+from itertools import chain
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
 from raftkv.commands.registry import lookup
+from raftkv.commands.scan_cursors import page_end
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.connection import NodeConnection, checked
 from raftkv.server.http_api.problems import ProblemError
@@ -34,9 +36,7 @@ class KeyInfo(Struct):
 
 
 class Position(NamedTuple):
-    """A place in the order of keys by hash slot and then by name. A SCAN cursor is a slot, and SCAN returns whole
-    slots, so only the name lets a page end within a slot that hash tags have filled.
-    """
+    """A place in the order of keys by hash slot and then by name."""
 
     slot: int
     after: bytes | None = None
@@ -68,24 +68,22 @@ async def search(
 
     Keys outside the user's key patterns are left out, although SCAN returns them.
     """
-    found: list[bytes] = []
-    slot, step, visited = start.slot, count, 0
-    while visited < VISITS_MAX:
-        cursor, keys = await connection.execute([b"SCAN", b"%d" % slot, b"COUNT", b"%d" % step, *filters])
-        room = count - len(found)
+    first: list[tuple[int, bytes]] = []
+    cursor, slot, step, visited = b"%d" % start.slot, start.slot, count, 0
+    # SCAN has another order within a slot, so only the keys of the slots that it has left behind are final.
+    while slot == start.slot or (slot < SLOTS and visited < VISITS_MAX):
+        cursor, keys = await connection.execute([b"SCAN", cursor, b"COUNT", b"%d" % step, *filters])
         placed = ((key_slot(key), key) for key in keys if caller.allows([b"TYPE", key]))
         if start.after is not None:
             placed = (place for place in placed if place > (start.slot, start.after))
-        first = heapq.nsmallest(room + 1, placed)
-        found += (key for _, key in first[:room])
-        if len(first) > room:
-            return found, Position(*first[room - 1]) if room else Position(slot)
-        slot = int(cursor)
-        if not slot:
-            return found, None
-        visited += max(step, len(keys))
+        first = heapq.nsmallest(count + 1, chain(first, placed))
+        slot, _ = page_end(cursor)
+        if len(first) > count and first[count - 1][0] < slot:
+            return [key for _, key in first[:count]], Position(*first[count - 1])
+        if len(first) <= count:  # otherwise the page is full as soon as this slot ends
+            visited += max(step, len(keys))
         step = min(step * 4, STEP_MAX)
-    return found, Position(slot)
+    return [key for at, key in first if at < slot], Position(slot) if slot < SLOTS else None
 
 
 def progress(position: Position | None) -> float:

@@ -16,6 +16,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.commands.routing import BUSY_SHARD, Merge, Route, Routing
+from raftkv.commands.scan_args import parse_cursor
+from raftkv.commands.scan_cursors import has_inner_cursors, inner_cursor, merge_pages
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, STATISTICS, Run, add_tallies, for_shards, merge
 from raftkv.commands.search.statistics import Tally
 from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
@@ -68,7 +70,7 @@ def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaita
     run: Callable[[Routing, Router, Sender, Argv], Awaitable[Reply]]
     match routing.route, routing.merge:
         case Route.CURSOR, _:
-            run = _scan
+            run = _scan_keys if command.name == "SCAN" else partial(_scan, merge_all=_shortest_page)
         case Route.QUERY, _ if command.name == "FT.SEARCH":
             run = partial(_search, _version=router.node.machine.cluster_version)
         case Route.QUERY, _:
@@ -137,7 +139,17 @@ async def _read(routing: Routing, router: Router, sender: Sender, argv: Argv) ->
     return routing.merged(argv, [*replies.values()])
 
 
-async def _scan(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+async def _scan_keys(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Run SCAN. Once every proxy can route inner cursors, sending one lets the shard end its page within a slot."""
+    version = min(map(router.node.shards.control.view.cluster_version, router.shards()), default=0)
+    if (cursor := parse_cursor(argv[1])) < SLOTS and version and has_inner_cursors(version):
+        argv = [argv[0], b"%d" % inner_cursor(cursor), *argv[2:]]
+    return await _scan(routing, router, sender, argv, merge_pages)
+
+
+async def _scan(
+    routing: Routing, router: Router, sender: Sender, argv: Argv, merge_all: Callable[[list[Any]], Reply]
+) -> Reply:
     """Scan from the cursor's slot up to the end of the range that its owner has. A cursor modulo SLOTS is a slot."""
     assert routing.parse is not None
     slot = routing.parse(argv)
@@ -145,7 +157,7 @@ async def _scan(routing: Routing, router: Router, sender: Sender, argv: Argv) ->
         found = await _survey(router, sender, argv, router.shards() if attempt else [router.owners[slot]])
         for ranges, reply, has_placed_keys in found:
             if has_placed_keys:  # they are listed with their own hash slots, but by another shard
-                return _shortest_page([*(await _read_all_slots(router, sender, argv)).values()])
+                return merge_all([*(await _read_all_slots(router, sender, argv)).values()])
             end = slot
             for first, last in sorted(ranges):
                 if first <= end <= last:
@@ -160,7 +172,7 @@ async def _scan(routing: Routing, router: Router, sender: Sender, argv: Argv) ->
 
 
 def _shortest_page(pages: list[Any]) -> Reply:
-    """Merge the pages of all shards, up to where the first has stopped. That may be within a slot."""
+    """Merge all shards' pages of SCHEMA.SCAN, up to where the first has stopped. That may be within a slot."""
     cursors = [int(cursor) for cursor, _ in pages]
     end, within = min(((cursor % SLOTS, cursor // SLOTS) for cursor in cursors if cursor), default=(SLOTS, 0))
     items = [item for _, page in pages for item in page if _slot_of(item) < end + bool(within)]

@@ -126,6 +126,10 @@ class ReadableDatabase(UndoableTables):
         """Return the unexpired keys of one slot."""
         return [*self._alive_keys(self.bucket(slot))]
 
+    def alive_among(self, slot: int, keys: list[bytes]) -> Iterable[bytes]:
+        """Return those of some stored keys of one slot that have not expired."""
+        return filter(self._alive, keys) if self.bucket(slot).expiring or self._expiring_hashes else keys
+
     def _alive_keys(self, bucket: KeyTable) -> Iterable[bytes]:
         return filter(self._alive, bucket) if bucket.expiring or self._expiring_hashes else bucket
 

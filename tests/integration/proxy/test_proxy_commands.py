@@ -116,6 +116,17 @@ def test_commands_without_keys_cover_all_shards(sharded, proxy):
     assert pipeline(proxy, ("FLUSHDB",), ("DBSIZE",)) == ["OK", 0]
 
 
+def test_scan_pages_end_within_large_slots(proxy):
+    names = [b"{%d}%d" % (tag, number) for tag in range(8) for number in range(300)]
+    pipeline(proxy, *[("SET", name, 1) for name in names])
+    cursor, found = None, []
+    while cursor != b"0":
+        cursor, page = proxy.request("SCAN", cursor or 0, "COUNT", 20)
+        assert len(page) <= 40
+        found += page
+    assert sorted(found) == sorted(names)
+
+
 def test_keys_may_be_in_several_slots(proxy):
     assert proxy.call("MSET", "a", 1, "b", 2) == proxy.call("WATCH", "a", "b") == "OK"
     assert pipeline(proxy, ("MULTI",), ("INCR", "a"), ("INCR", "b"), ("EXEC",))[-1] == [2, 3]

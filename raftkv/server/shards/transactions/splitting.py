@@ -7,10 +7,11 @@ from typing import Final, NamedTuple
 
 from raftkv.commands import routing
 from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.commands.scan_cursors import merge_pages
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.server.shards.transactions.replies import Merge
-from raftkv.store.slots import SLOTS, key_slot
+from raftkv.store.slots import key_slot
 
 _MERGES: Final[dict[object, Merge]] = {
     routing.Merge.ALL_SUCCEEDED: Merge.FIRST,
@@ -98,10 +99,8 @@ def merge_listings(argv: Argv, replies: list[Reply], rng: Random) -> Reply:
             return sum(replies)
         case b"RANDOMKEY":
             return rng.choice([key for key in replies if key is not None] or [None])
-        case b"SCAN":  # a cursor is a slot, and the page ends where the first shard has stopped
-            end = min(int(cursor) or SLOTS for cursor, _ in replies)
-            keys = (key for _, page in replies for key in page if key_slot(key) < end)
-            return [b"%d" % (end % SLOTS), sorted(keys, key=key_slot)]
+        case b"SCAN":
+            return merge_pages(replies)
     return sorted((key for reply in replies for key in reply), key=key_slot)
 
 
