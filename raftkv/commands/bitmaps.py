@@ -6,10 +6,7 @@ A bitmap can be 512 MB long, so no code here loops over individual bytes.
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Callable, Iterator
-from functools import partial, reduce
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import STRING_BYTES_MAX, parse_int, syntax_error
@@ -17,12 +14,11 @@ from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth, NewOptions
 from raftkv.errors import CommandError
+from raftkv.fast import combine_bits, count_bits
+from raftkv.fast.plain_bitmaps import CHUNK_BYTES
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.versions import V8
-
-CHUNK_BYTES: Final = 1 << 16
-"""The number of bytes processed at a time. A chunk fits in the CPU cache, and other threads can run between chunks."""
 
 _BITS_MAX: Final = 8 * STRING_BYTES_MAX
 _BITS: Final = {b"0": 0, b"1": 1}
@@ -30,7 +26,6 @@ _NOT_AN_OFFSET: Final = "bit offset is not an integer or out of range"
 _NOT_A_BIT: Final = "bit is not an integer or out of range"
 _BLANK: Final = (bytes(CHUNK_BYTES), b"\xff" * CHUNK_BYTES)
 """Chunks that a search can skip: all zeros when looking for a 1, all ones when looking for a 0."""
-_INVERSE: Final = bytes(range(255, -1, -1))
 
 
 def parse_offset(raw: bytes, width: int = 0) -> int:
@@ -109,8 +104,7 @@ def _count_set_bits(value: bytes, first: int, last: int) -> int:
     """Count the set bits from ``first`` to ``last`` inclusive. ``last`` must be within the string."""
     start, stop = first >> 3, (last >> 3) + 1
     outside = (value[start] & ~(0xFF >> (first & 7))).bit_count() + (value[stop - 1] & (0x7F >> (last & 7))).bit_count()
-    parts = (value[at : min(at + CHUNK_BYTES, stop)] for at in range(start, stop, CHUNK_BYTES))
-    return sum(int.from_bytes(part, "little").bit_count() for part in parts) - outside
+    return count_bits(value, start, stop) - outside
 
 
 def _bit_range_cost(run: ExecutedCommand) -> int:
@@ -212,48 +206,8 @@ def bitpos(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ whole strings
-_Operator: TypeAlias = Callable[[Iterator[int]], int]
-"""Combines the corresponding chunks of all source strings."""
-
-
-def _any_of(chunks: Iterator[int]) -> int:
-    return reduce(operator.or_, chunks)
-
-
-def _exactly_one(chunks: Iterator[int]) -> int:
-    seen = repeated = 0
-    for chunk in chunks:
-        repeated |= seen & chunk
-        seen |= chunk
-    return seen & ~repeated
-
-
-_FIRST_AGAINST_OTHERS: Final[dict[bytes, _Operator]] = {
-    b"DIFF": lambda chunks: next(chunks) & ~_any_of(chunks),
-    b"DIFF1": lambda chunks: ~next(chunks) & _any_of(chunks),
-    b"ANDOR": lambda chunks: next(chunks) & _any_of(chunks),
-}
-_OPERATORS: Final[dict[bytes, _Operator]] = {
-    b"AND": partial(reduce, operator.and_),
-    b"OR": _any_of,
-    b"XOR": partial(reduce, operator.xor),
-    b"ONE": _exactly_one,
-    **_FIRST_AGAINST_OTHERS,
-}
-
-
-def _chunks(value: bytes) -> list[bytes]:
-    return [value[at : at + CHUNK_BYTES] for at in range(0, len(value), CHUNK_BYTES)]
-
-
-def _combine(values: list[bytes], join: _Operator) -> bytes:
-    """Combine strings with a bitwise operator, padding the shorter strings with zeros."""
-    size = max(map(len, values))
-    found: list[bytes] = []
-    for at in range(0, size, CHUNK_BYTES):
-        joined = join(int.from_bytes(value[at : at + CHUNK_BYTES], "little") for value in values)
-        found.append(joined.to_bytes(min(CHUNK_BYTES, size - at), "little"))
-    return b"".join(found)
+_FIRST_AGAINST_OTHERS: Final = frozenset({b"DIFF", b"DIFF1", b"ANDOR"})
+_OPERATORS: Final = _FIRST_AGAINST_OTHERS | {b"AND", b"OR", b"XOR", b"NOT", b"ONE"}
 
 
 @command(
@@ -276,7 +230,7 @@ def _combine(values: list[bytes], join: _Operator) -> bytes:
 @versioned
 def bitop(ctx: Context, argv: Argv) -> Reply:
     word, target = argv[1].upper(), argv[2]
-    if word != b"NOT" and word not in _OPERATORS:
+    if word not in _OPERATORS:
         raise syntax_error()
     if word in _FIRST_AGAINST_OTHERS and len(argv) < 5:
         raise CommandError(f"BITOP {word.decode()} must be called with at least two source keys.")
@@ -284,10 +238,6 @@ def bitop(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("BITOP NOT must be called with a single source key.")
     values: list[bytes] = [ctx.db.typed(key, bytes) or b"" for key in argv[3:]]
     ctx.require_memory(2 * max(map(len, values)))
-    result = (
-        b"".join(part.translate(_INVERSE) for part in _chunks(values[0]))
-        if word == b"NOT"
-        else _combine(values, _OPERATORS[word])
-    )
+    result = combine_bits(word, values)
     ctx.db.store(target, result)
     return len(result)

@@ -29,6 +29,7 @@
 * :func:`find_cold` finds the cold values that commands will read;
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
   :func:`stream_node` encodes it as a listpack for RDB files;
+* :func:`count_bits` and :func:`combine_bits` do the work of BITCOUNT and BITOP;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
@@ -73,6 +74,8 @@ try:
         advance_replies,
         apply_strings,
         capture_strings,
+        combine_bits,
+        count_bits,
         count_registers,
         count_rows_below,
         database_parts,
@@ -151,6 +154,7 @@ except ImportError:
         write_replies,
     )
     from raftkv.fast.plain_accounting import MemoryAccounting, weigh, weigh_key
+    from raftkv.fast.plain_bitmaps import combine_bits, count_bits
     from raftkv.fast.plain_cold import ColdTotals, ColdValue, holds_cold_values
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
@@ -181,6 +185,8 @@ __all__ = [
     "advance_replies",
     "apply_strings",
     "capture_strings",
+    "combine_bits",
+    "count_bits",
     "count_registers",
     "count_rows_below",
     "database_parts",

@@ -45,6 +45,8 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("capture_strings", capture_strings, METH_VARARGS),
     METHOD("apply_strings", apply_strings, METH_VARARGS),
     METHOD("stream_node", stream_node, METH_O),
+    METHOD("count_bits", count_bits, METH_VARARGS),
+    METHOD("combine_bits", combine_bits, METH_VARARGS),
     METHOD("seal_entries", seal_entries, METH_VARARGS),
     METHOD("unseal_entries", unseal_entries, METH_VARARGS),
     METHOD("read_sockets", read_sockets, METH_VARARGS),

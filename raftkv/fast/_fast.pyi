@@ -33,6 +33,8 @@ from raftkv.fast.plain import write_replies as write_replies
 from raftkv.fast.plain_accounting import MemoryAccounting as MemoryAccounting
 from raftkv.fast.plain_accounting import weigh as weigh
 from raftkv.fast.plain_accounting import weigh_key as weigh_key
+from raftkv.fast.plain_bitmaps import combine_bits as combine_bits
+from raftkv.fast.plain_bitmaps import count_bits as count_bits
 from raftkv.fast.plain_cold import ColdTotals as ColdTotals
 from raftkv.fast.plain_cold import ColdValue as ColdValue
 from raftkv.fast.plain_cold import holds_cold_values as holds_cold_values

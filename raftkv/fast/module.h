@@ -7,6 +7,7 @@ typedef PyObject *Function(PyObject *module, PyObject *args); /* METH_O or METH_
 typedef PyObject *FastFunction(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 typedef PyObject *KeywordFunction(PyObject *module, PyObject *const *args, Py_ssize_t nargs, PyObject *keywords);
 
+Function count_bits, combine_bits;                        /* bitmaps.c */
 Function holds_cold_values;                               /* cold.c */
 Function adopt_json, release_json;                        /* containers/json_trees.c */
 Function set_lazy_queue;                                  /* containers/lazy_free.c */
