@@ -77,6 +77,8 @@ def _build(ctx: Context, replay: Replay) -> Any:
     """
     scratch, key = Keyspace(), b"key"
     scratch.now_ms = ctx.now_ms
+    if replay.base is not None:
+        scratch.databases[0].set(key, replay.base)
     try:
         for argv in replay.commands(key, ctx.version):
             lookup(argv).function(Context(scratch, 0, ctx.index, version=ctx.version), argv)
@@ -99,7 +101,7 @@ def _read_payload(ctx: Context, payload: bytes) -> Any:
         ctx.examined += items
 
     return payloads.decode_payload(
-        payload, newer=True, charge=charge, require=ctx.require_memory, modules=_module_encodings(ctx)
+        payload, newer=True, charge=charge, require=ctx.require_memory, modules=_module_encodings(ctx), prebuild=True
     )
 
 

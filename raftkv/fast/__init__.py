@@ -30,6 +30,8 @@
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
   :func:`stream_node` encodes it as a listpack for RDB files;
 * :func:`count_bits` and :func:`combine_bits` do the work of BITCOUNT and BITOP;
+* :func:`encode_rdb_items`, :func:`decode_rdb_elements`, :func:`expand_lzf`, :func:`decode_listpack` and
+  :func:`append_stream_node` are the inner loops of RDB files and DUMP payloads;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
@@ -72,6 +74,7 @@ try:
         ZSet,
         adopt_json,
         advance_replies,
+        append_stream_node,
         apply_strings,
         capture_strings,
         combine_bits,
@@ -79,11 +82,15 @@ try:
         count_registers,
         count_rows_below,
         database_parts,
+        decode_listpack,
+        decode_rdb_elements,
         decode_scalars,
         decode_score,
         delete_keys,
         describe_commands,
+        encode_rdb_items,
         encode_reply,
+        expand_lzf,
         find_cold,
         has_prefix,
         holds_cold_values,
@@ -161,6 +168,13 @@ except ImportError:
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
+    from raftkv.fast.plain_rdb import (
+        append_stream_node,
+        decode_listpack,
+        decode_rdb_elements,
+        encode_rdb_items,
+        expand_lzf,
+    )
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
@@ -183,6 +197,7 @@ __all__ = [
     "ZSet",
     "adopt_json",
     "advance_replies",
+    "append_stream_node",
     "apply_strings",
     "capture_strings",
     "combine_bits",
@@ -190,11 +205,15 @@ __all__ = [
     "count_registers",
     "count_rows_below",
     "database_parts",
+    "decode_listpack",
+    "decode_rdb_elements",
     "decode_scalars",
     "decode_score",
     "delete_keys",
     "describe_commands",
+    "encode_rdb_items",
     "encode_reply",
+    "expand_lzf",
     "find_cold",
     "has_prefix",
     "holds_cold_values",

@@ -50,6 +50,11 @@ from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import describe_commands as describe_commands
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
+from raftkv.fast.plain_rdb import append_stream_node as append_stream_node
+from raftkv.fast.plain_rdb import decode_listpack as decode_listpack
+from raftkv.fast.plain_rdb import decode_rdb_elements as decode_rdb_elements
+from raftkv.fast.plain_rdb import encode_rdb_items as encode_rdb_items
+from raftkv.fast.plain_rdb import expand_lzf as expand_lzf
 from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of

@@ -26,7 +26,7 @@ static void put_little(Packing *packing, uint64_t number, int bytes)
 /* Write the back length that follows each element: seven bits per byte, with the high bit set on all but the first. */
 static void put_back_length(Packing *packing, Py_ssize_t size)
 {
-    int bytes = size < 128 ? 1 : size < 16383 ? 2 : size < 2097151 ? 3 : size < 268435455 ? 4 : 5;
+    int bytes = back_length_bytes(size);
     for (int at = bytes - 1; at >= 0; at--)
         *packing->at++ = (char)((size >> 7 * at & 127) | (at < bytes - 1 ? 128 : 0));
     packing->elements++;

@@ -22,6 +22,7 @@ FastFunction read_groups;                                 /* groups.c */
 Function key_slot;                                        /* key_table_type.c */
 FastFunction weigh_key;                                   /* key_table_type.c */
 Function weigh;                                           /* ledger.c */
+Function decode_listpack, append_stream_node;             /* listpack_reader.c */
 Function stream_node;                                     /* listpacks.c */
 KeywordFunction parse_decimal;                            /* numbers.c */
 FastFunction interleave, within_bounds;                   /* numbers.c */
@@ -31,6 +32,7 @@ FastFunction database_parts;                              /* parts.c */
 FastFunction key_has_prefix;                              /* prefixes.c */
 Function split_by_shard, describe_commands;               /* proxy.c */
 Function merge_replies, advance_replies;                  /* proxy.c */
+Function encode_rdb_items, decode_rdb_elements, expand_lzf; /* rdb.c */
 Function split_replies, decode_scalars, total_length;     /* replies.c */
 FastFunction encode_reply;                                /* replies.c */
 FastFunction run, run_each, run_sessions, delete_keys;    /* run.c */

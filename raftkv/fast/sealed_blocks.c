@@ -9,10 +9,6 @@
 
 enum { SEALED_HEAD_BYTES = HEAD_BYTES + ID_BYTES, VARINT_BYTES_MAX = 10 };
 
-static inline Id read_id(const char *at) { return (Id){read64(at), read64(at + 8)}; }
-
-static inline uint32_t trimmed_bytes(const char *head) { return read32(head + ID_BYTES + 8); }
-
 /* ---------------------------------------------------------------- seal */
 static inline char *put_varint(char *to, uint64_t number)
 {

@@ -23,7 +23,7 @@ static Py_ssize_t element_bytes(const Arg *word)
     if (is_integer(word, &number))
         return integer_bytes(number);
     size += size < 64 ? 1 : size < 4096 ? 2 : 5;
-    return size + (size < 128 ? 1 : size < 16383 ? 2 : size < 2097151 ? 3 : size < 268435455 ? 4 : 5);
+    return size + back_length_bytes(size);
 }
 
 /* ---------------------------------------------------------------- the last block */
@@ -81,10 +81,10 @@ static uint32_t packed_bytes(const Entry *entry, const Block *block, Id id)
     return (uint32_t)size;
 }
 
-static PyObject *make_block(PyObject *like, PyObject *first, PyObject *fields, PyObject *rows, PyObject *data)
+static PyObject *make_block(PyObject *type, PyObject *first, PyObject *fields, PyObject *rows, PyObject *data)
 {
     PyObject *created = first && fields && rows && data
-                         ? PyObject_CallFunctionObjArgs((PyObject *)Py_TYPE(like), first, fields, rows, data, NULL)
+                         ? PyObject_CallFunctionObjArgs(type, first, fields, rows, data, NULL)
                          : NULL;
     Py_XDECREF(first);
     Py_XDECREF(fields);
@@ -109,7 +109,7 @@ static PyObject *own_fields(const Entry *entry)
 }
 
 /* Create an empty block with the field names of the entry that is about to be added. */
-static PyObject *begin_block(PyObject *last, const Block *before, const Entry *entry, Id id)
+static PyObject *begin_block(PyObject *type, const Block *before, const Entry *entry, Id id)
 {
     char head[HEAD_BYTES] = {0};
     Py_ssize_t size = 7 + 3 * 2 + integer_bytes(entry->count / 2); /* listpack frame, three integers, field count */
@@ -117,26 +117,31 @@ static PyObject *begin_block(PyObject *last, const Block *before, const Entry *e
         size += element_bytes(&entry->argv[i]);
     write_id(head, id);
     write_big(head + ID_BYTES, (uint64_t)size, 4);
-    return make_block(last, PyBytes_FromStringAndSize(head, ID_BYTES),
+    return make_block(type, PyBytes_FromStringAndSize(head, ID_BYTES),
                       entry->own ? own_fields(entry) : Py_NewRef(before->fields), bytearray_of(head, HEAD_BYTES),
                       bytearray_of(NULL, 0));
 }
 
-/* Seal the last block and start a new one. */
-static Outcome next_block(PyObject *blocks, Block *block, Entry *entry, Id id)
+static int need_open_block(PyObject *found, Block *block)
 {
-    Py_ssize_t place = PyList_GET_SIZE(blocks) - 1;
-    PyObject *last = PyList_GET_ITEM(blocks, place);
-    PyObject *created = begin_block(last, block, entry, id), *before = created ? PyObject_CallMethodNoArgs(last, name_sealed) : NULL;
-    Outcome outcome = before && !PyList_Append(blocks, created) ? DONE : FAILED;
-    if (outcome == DONE) {
-        open_block(created, block);
-        entry->own = 0;
-        PyList_SetItem(blocks, place, before); /* takes the reference, and cannot fail */
-    } else
+    return open_block(found, block) || (PyErr_SetString(PyExc_TypeError, "expected an open block of a stream"), 0);
+}
+
+/* Seal the last block, if there is one, and start a new one. Return false on an exception. */
+static int next_block(const StreamEnd *end, Block *block, Entry *entry, Id id)
+{
+    Py_ssize_t place = PyList_GET_SIZE(end->blocks) - 1;
+    PyObject *created = begin_block(end->block_type, block, entry, id), *before = NULL;
+    int done = created && need_open_block(created, block) &&
+               (place < 0 || (before = PyObject_CallMethodNoArgs(PyList_GET_ITEM(end->blocks, place), name_sealed))) &&
+               !PyList_Append(end->blocks, created);
+    entry->own = 0;
+    if (done && before)
+        PyList_SetItem(end->blocks, place, before); /* takes the reference, and cannot fail */
+    else
         Py_XDECREF(before);
     Py_XDECREF(created);
-    return outcome;
+    return done;
 }
 
 static char *extend(PyObject *array, Py_ssize_t more)
@@ -145,25 +150,41 @@ static char *extend(PyObject *array, Py_ssize_t more)
     return PyByteArray_Resize(array, size + more) ? NULL : PyByteArray_AS_STRING(array) + size;
 }
 
-/* Return the start of an argument's RESP encoding in the input, including its length header. */
-static inline const char *begin_of(const Arg *word) { return word[-1].at + word[-1].size + 2; }
+static inline int line_bytes(Py_ssize_t number)
+{
+    int size = 4;
+    while (number /= 10)
+        size++;
+    return size;
+}
+
+/* Write exactly line_bytes(number) bytes, and return their end. */
+static inline char *put_count(char *to, char mark, Py_ssize_t number)
+{
+    char *end = to + line_bytes(number);
+    *to = mark;
+    for (char *digit = end - 3; digit > to; digit--, number /= 10)
+        *digit = (char)('0' + number % 10);
+    memcpy(end - 2, "\r\n", 2);
+    return end;
+}
 
 static Outcome put_args(const Entry *entry, PyObject *data)
 {
-    char line[LINE_MAX_BYTES], *to;
+    char *to;
     const Arg *argv = entry->argv;
-    int step = entry->own ? 1 : 2, head = write_number(line, '*', entry->count / step);
-    Py_ssize_t size = head;
+    int step = entry->own ? 1 : 2;
+    Py_ssize_t size = line_bytes(entry->count / step);
     for (int i = step - 1; i < entry->count; i += step)
-        size += argv[i].at + argv[i].size + 2 - begin_of(&argv[i]);
+        size += line_bytes(argv[i].size) + argv[i].size + 2;
     if (!(to = extend(data, size)))
         return FAILED;
-    memcpy(to, line, head);
-    to += head;
+    to = put_count(to, '*', entry->count / step);
     for (int i = step - 1; i < entry->count; i += step) {
-        size = argv[i].at + argv[i].size + 2 - begin_of(&argv[i]);
-        memcpy(to, begin_of(&argv[i]), size);
-        to += size;
+        to = put_count(to, '$', argv[i].size);
+        memcpy(to, argv[i].at, argv[i].size);
+        memcpy(to + argv[i].size, "\r\n", 2);
+        to += argv[i].size + 2;
     }
     return DONE;
 }
@@ -181,6 +202,22 @@ static Outcome put_entry(const Entry *entry, const Block *block, Id id)
     write_big(head + ID_BYTES, read32(head + ID_BYTES) + packed_bytes(entry, block, id), 4);
     write_big(head + ID_BYTES + 4, read32(head + ID_BYTES + 4) + 1, 4);
     return DONE;
+}
+
+int append_entry(const StreamEnd *end, Id id, const Arg *words, int count)
+{
+    Py_ssize_t blocks = PyList_GET_SIZE(end->blocks);
+    Entry entry = {words, count, 1};
+    Block block = {0};
+    if (blocks && !need_open_block(PyList_GET_ITEM(end->blocks, blocks - 1), &block))
+        return 0;
+    entry.own = !blocks || has_own_fields(&entry, block.fields);
+    if (!((blocks && has_room(&entry, &block)) || next_block(end, &block, &entry, id)) || put_entry(&entry, &block, id) != DONE)
+        return 0;
+    write_id(end->numbers, id);
+    write_big(end->numbers + ID_BYTES, read64(end->numbers + ID_BYTES) + 1, 8);
+    write_big(end->numbers + ID_BYTES + 8, read64(end->numbers + ID_BYTES + 8) + 1, 8);
+    return 1;
 }
 
 /* ---------------------------------------------------------------- XADD */
@@ -269,10 +306,20 @@ static int must_log_trim(const Run *run, PyObject *stream, PyObject *blocks, con
            (run->savepoint || borrow_attr(stream, name_saved) != Py_None);
 }
 
-static inline int has_blocks(PyObject *counts, PyObject *blocks)
+static inline int are_stream_parts(PyObject *counts, PyObject *blocks)
 {
-    return counts && blocks && PyByteArray_CheckExact(counts) && PyByteArray_GET_SIZE(counts) == COUNTS_BYTES &&
-           PyList_CheckExact(blocks) && PyList_GET_SIZE(blocks);
+    return counts && blocks && PyByteArray_CheckExact(counts) && PyByteArray_GET_SIZE(counts) == COUNTS_BYTES && PyList_CheckExact(blocks);
+}
+
+static inline int has_blocks(PyObject *counts, PyObject *blocks) { return are_stream_parts(counts, blocks) && PyList_GET_SIZE(blocks); }
+
+int open_stream_end(PyObject *stream, PyObject *block_type, StreamEnd *end)
+{
+    PyObject *counts = is_stream(stream) ? borrow_attr(stream, name_counts) : NULL, *blocks = counts ? borrow_attr(stream, name_blocks) : NULL;
+    if (!are_stream_parts(counts, blocks))
+        return 0;
+    *end = (StreamEnd){blocks, block_type, PyByteArray_AS_STRING(counts)};
+    return 1;
 }
 
 /* Get the counters and blocks of the stream at the key. FALLBACK if it has no block, or must log a trim to `most`. */
@@ -315,7 +362,7 @@ int save_stream_end(PyObject *stream, PyObject *log)
 
 Outcome xadd(Run *run, const Call *call)
 {
-    PyObject *blocks;
+    PyObject *blocks, *last;
     Block block;
     long long most;
     char *numbers;
@@ -323,20 +370,14 @@ Outcome xadd(Run *run, const Call *call)
     Entry entry = {call->argv + star + 1, call->count - star - 1, 0};
     Id id;
     if (!star || entry.count < 2 || entry.count % 2 || lookup_stream(run, call, most, &numbers, &blocks) != DONE ||
-        !open_block(PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block) ||
+        !open_block(last = PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block) ||
         read64(numbers + 8) == UINT64_MAX || (most >= 0 && !about && (long long)read64(numbers + ID_BYTES) >= most))
         return PyErr_Occurred() ? FAILED : FALLBACK;
     id = next_id((Id){read64(numbers), read64(numbers + 8)}, run->now_ms);
     if (reply_id(run, id) != DONE)
         return FALLBACK;
-    entry.own = has_own_fields(&entry, block.fields);
-    if (!has_room(&entry, &block) && next_block(blocks, &block, &entry, id) != DONE)
+    if (!append_entry(&(StreamEnd){blocks, (PyObject *)Py_TYPE(last), numbers}, id, entry.argv, entry.count))
         return FAILED;
-    if (put_entry(&entry, &block, id) != DONE)
-        return FAILED;
-    write_id(numbers, id);
-    write_big(numbers + ID_BYTES, read64(numbers + ID_BYTES) + 1, 8);
-    write_big(numbers + ID_BYTES + 8, read64(numbers + ID_BYTES + 8) + 1, 8);
     note_container_changed(run, call);
     return most >= 0 && about ? trim(blocks, numbers, most) : DONE;
 }

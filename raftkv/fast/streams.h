@@ -1,9 +1,9 @@
 /* XADD with an auto-generated ID, on a stream that already has a block. raftkv/store/stream.py describes the layout.
  *
- * A block stores an entry's fields in the same RESP form as the input, so they are copied unchanged. */
+ * A block stores an entry's fields in RESP. */
 #pragma once
 
-#include "objects.h"
+#include "resp.h"
 
 enum {
     ID_BYTES = 16,
@@ -34,6 +34,18 @@ static inline uint32_t read32(const char *at)
     return (uint32_t)(uint8_t)at[0] << 24 | (uint32_t)(uint8_t)at[1] << 16 | (uint32_t)(uint8_t)at[2] << 8 | (uint8_t)at[3];
 }
 
+static inline Id read_id(const char *at) { return (Id){read64(at), read64(at + 8)}; }
+
+static inline uint32_t trimmed_bytes(const char *head) { return read32(head + ID_BYTES + 8); }
+
+static inline int64_t read_signed_little(const char *at, int bytes)
+{
+    uint64_t number = (uint64_t)(int8_t)at[--bytes];
+    while (bytes--)
+        number = number << 8 | (uint8_t)at[bytes];
+    return (int64_t)number;
+}
+
 static inline void write_big(char *at, uint64_t number, int bytes)
 {
     for (; bytes--; number >>= 8)
@@ -48,6 +60,9 @@ static inline void write_id(char *at, Id id)
 
 int integer_bytes(int64_t number);
 
+/* Return the size of the length that follows an element of a listpack. */
+static inline int back_length_bytes(Py_ssize_t size) { return size < 128 ? 1 : size < 16383 ? 2 : size < 2097151 ? 3 : size < 268435455 ? 4 : 5; }
+
 typedef struct {
     PyObject *first, *fields, *rows, *data;
 } Block;
@@ -58,3 +73,15 @@ int is_stream(PyObject *value);
 
 /* Log the step that undoes what xadd() appends from now on. Return false on an exception. */
 int save_stream_end(PyObject *stream, PyObject *log);
+
+/* The parts of a stream that an append changes, as borrowed references. */
+typedef struct {
+    PyObject *blocks, *block_type;
+    char *numbers;
+} StreamEnd;
+
+/* Return false if the value is no stream, possibly with an exception. */
+int open_stream_end(PyObject *stream, PyObject *block_type, StreamEnd *end);
+
+/* Append alternating fields and values to a stream whose last block is not sealed. Return false on an exception. */
+int append_entry(const StreamEnd *end, Id id, const Arg *words, int count);

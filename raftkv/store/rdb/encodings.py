@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.errors import RaftKVError
+from raftkv.fast import decode_listpack, expand_lzf
 
 LZF_RATIO_MAX: Final = 90
 """An upper bound on the LZF compression ratio: a 3-byte back-reference expands to at most 264 bytes."""
@@ -43,6 +44,8 @@ def lzf(data: bytes, size: int) -> bytes:
     """Decompress LZF data that must expand to exactly ``size`` bytes. Raises PackedError."""
     if size > LZF_RATIO_MAX * len(data):
         raise PackedError(f"{len(data)} bytes of LZF cannot expand to {size} bytes")
+    if (expanded := expand_lzf(data, size)) is not None:
+        return expanded
     out = bytearray()
     at, end = 0, len(data)
     try:
@@ -137,6 +140,8 @@ _LISTPACK_NUMBERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 
 def listpack(data: bytes) -> list[bytes]:
     """Decode a listpack, used since Redis 7. Raises PackedError."""
+    if (elements := decode_listpack(data)) is not None:
+        return elements
     what = "a listpack"
     if len(data) < 7 or int.from_bytes(data[:4], "little") != len(data):
         raise PackedError(f"{what} of {len(data)} bytes declares a different length")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Any, Final
 
 from raftkv.errors import LimitError, RaftKVError
@@ -61,23 +62,24 @@ def decode_payload(
     charge: Callable[[int], None] | None = None,
     require: Callable[[int], None] | None = None,
     modules: Mapping[int, RdbEncoding] = MODULE_IMPORT_ENCODINGS,
+    prebuild: bool = False,
 ) -> Any:
     """Decode a DUMP payload that passed :func:`has_valid_footer`. Raises PayloadError.
 
     Return the value. For a type that only command handlers can build, return a ``Replay``, which supplies the commands
-    that create the value.
+    that create the value. With ``prebuild``, they may start from a part of it.
 
     The encodings in ``modules`` are accepted only with ``charge``, which is told how many of their items were
     decoded. Then a payload that is merely unsupported raises UnsupportedError.
     """
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"), version=version_of(payload))
-    reader.items_max, reader.on_expansion = ITEMS_MAX, require
+    reader.items_max, reader.on_expansion, reader.builds_values = ITEMS_MAX, require, prebuild
     try:
         code = reader.source.take(1)[0]
         value_type, elements = reader.value(code, newer=newer, modules=None if charge is None else modules)
         items: list[Any] = []
-        for item in elements:
-            items.append(item)
+        while batch := [*islice(elements, _CHECKED_ITEMS)]:
+            items += batch
             if require is not None and not len(items) % _CHECKED_ITEMS:
                 require(len(items) * _ITEM_BYTES)
     except LimitError:

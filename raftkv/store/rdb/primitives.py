@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeAlias
 
-from raftkv.store.parts import compacted
+from raftkv.fast import encode_rdb_items
+from raftkv.fast.plain_rdb import STRINGS
+from raftkv.store.parts import CHUNK_PARTS, compacted
 from raftkv.store.pieces import LongPart, Part
 from raftkv.store.rdb.encodings import Unpack
 
@@ -26,6 +28,9 @@ _SHORT: Final = tuple(bytes([size]) for size in range(1 << 6))
 _PAIR: Final = struct.Struct(">H")
 _LONG: Final = struct.Struct(">BI")
 _LONGER: Final = struct.Struct(">BQ")
+_SCORE: Final = struct.Struct("<d")
+_JOINED_BYTES_MAX: Final = 256 * CHUNK_PARTS
+"""A longer chunk has long strings, which are shared with their container instead of being copied."""
 
 
 def module_id(name: str, encoding: int) -> int:
@@ -55,10 +60,16 @@ def write_string(string: Part) -> Iterator[bytes]:
     yield from string.chunks() if isinstance(string, LongPart) else (string,)
 
 
-def write_strings(strings: Iterable[bytes], count: int) -> Iterator[bytes]:
-    """Encode an element count, followed by each string with its length."""
+def write_strings(strings: Iterable[bytes | float], count: int) -> Iterator[bytes]:
+    """Encode an element count, followed by each string with its length. A float is a binary score."""
     yield length(count)
-    yield from compacted(chain.from_iterable((length(len(string)), string) for string in strings))
+    rest = iter(strings)
+    while chunk := [*islice(rest, CHUNK_PARTS)]:
+        if (encoded := encode_rdb_items(chunk, _JOINED_BYTES_MAX)) is not None:
+            yield encoded
+        else:
+            rows = ((_SCORE.pack(item),) if isinstance(item, float) else (length(len(item)), item) for item in chunk)
+            yield from compacted(chain.from_iterable(rows))
 
 
 # ------------------------------------------------------------------ reading
@@ -67,9 +78,12 @@ class Reader(Protocol):
     ImportedFileError.
     """
 
+    builds_values: bool
+
     def length(self) -> int: ...
     def string(self) -> bytes: ...
     def take(self, size: int, /) -> bytes: ...
+    def buffered_elements(self, count: int, layout: int, /) -> list[Any]: ...
     def skip_module_fields(self) -> bool: ...
     def spend(self, items: int, /) -> None: ...
     def report_unsupported(self, kind: str, /) -> None: ...
@@ -80,10 +94,21 @@ ReadElements: TypeAlias = Callable[[Reader], Iterator[Any]]
 """Reads one encoded value and yields its elements. May also raise PackedError."""
 
 
+def read_elements(reader: Reader, layout: int, read_one: Callable[[], Any]) -> Iterator[Any]:
+    """Read an element count, followed by that many elements. ``read_one`` reads those that the fast path leaves."""
+
+    def batches() -> Iterator[list[Any]]:
+        left = reader.length()
+        while left:
+            yield (batch := reader.buffered_elements(min(left, CHUNK_PARTS), layout) or [read_one()])
+            left -= len(batch)
+
+    return chain.from_iterable(batches())
+
+
 def read_strings(reader: Reader) -> Iterator[bytes]:
     """Read an element count, followed by that many strings."""
-    for _ in range(reader.length()):
-        yield reader.string()
+    return read_elements(reader, STRINGS, reader.string)
 
 
 def read_packed(unpack: Unpack, reader: Reader) -> Iterator[bytes]:

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 import anycrc
 
 from raftkv.errors import RaftKVError
+from raftkv.fast import decode_rdb_elements
 from raftkv.store.rdb.encodings import LZF_RATIO_MAX, PackedError, lzf
 from raftkv.store.rdb.modules import search
 from raftkv.store.rdb.modules.readers import MODULE_IMPORT_ENCODINGS
@@ -151,6 +152,13 @@ class Source:
             parts.append(part)
         return b"".join(parts)
 
+    def buffered_elements(self, count: int, layout: int) -> list[Any]:
+        """Consume as many of ``count`` elements as :func:`raftkv.fast.decode_rdb_elements` finds in the buffer."""
+        found, end = decode_rdb_elements(self._buffer, self._start, count, layout)
+        self.at += end - self._start
+        self._start = end
+        return found
+
     def try_take(self, size: int) -> bytes | None:
         """Like :meth:`take`, but return None if the file ends first."""
         try:
@@ -221,6 +229,8 @@ class RdbReader:
     on_expansion: Callable[[int], None] | None = None
     """Called before a string is decompressed, with the size of all such strings so far."""
     _expanded: int = 0
+    builds_values: bool = False
+    """Whether the elements only go to ``from_elements``, so that a type may build a part of its value while it reads."""
 
     def __iter__(self) -> Iterator[Piece | Skipped | Library | IndexDefinition]:
         source = self.source
@@ -269,6 +279,9 @@ class RdbReader:
     def take(self, size: int) -> bytes:
         """Consume ``size`` raw bytes."""
         return self.source.take(size)
+
+    def buffered_elements(self, count: int, layout: int) -> list[Any]:
+        return self.source.buffered_elements(count, layout)
 
     def length(self) -> int:
         """Read an RDB length, an unsigned number of up to 64 bits."""

@@ -50,6 +50,8 @@ class Replay(NamedTuple):
 
     commands: Callable[[bytes, int], Iterable[list[bytes]]]
     """Returns the commands that create the value, given a key and the cluster version of the log entry."""
+    base: Any = None
+    """The value that the key must hold before the commands run, if any."""
 
 
 class ValueIndexes(Protocol):

@@ -8,10 +8,11 @@ from itertools import chain, islice, tee
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
+from raftkv.fast.plain_rdb import PAIRS
 from raftkv.store.parts import each_part, pack_parts
 from raftkv.store.pieces import Joining, in_order, pack_rows, unpack_rows
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
-from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
 from raftkv.store.value_types.registry import register
 
@@ -22,8 +23,7 @@ _LISTPACK_ENTRIES_MAX: Final = 512
 
 
 def _read(reader: Reader) -> Iterator[_Field]:
-    for _ in range(reader.length()):
-        yield reader.string(), reader.string()
+    return read_elements(reader, PAIRS, lambda: (reader.string(), reader.string()))
 
 
 class HashType(ContainerType[HashValue]):

@@ -12,10 +12,11 @@ from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import ZSet
-from raftkv.store.parts import compacted, each_part, little_endian, pack_parts, suffix_of
+from raftkv.fast.plain_rdb import SCORED
+from raftkv.store.parts import each_part, little_endian, pack_parts, suffix_of
 from raftkv.store.pieces import Joining, pack_rows, unpack_rows
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
-from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
 from raftkv.store.value_types.registry import register
 
@@ -50,9 +51,11 @@ def _read_text_scores(reader: Reader) -> Iterator[_Member]:
 
 
 def _read_binary_scores(reader: Reader) -> Iterator[_Member]:
-    for _ in range(reader.length()):
+    def read_one() -> _Member:
         member, (score,) = reader.string(), struct.unpack("<d", reader.take(8))
-        yield member, _parse_score(reader, b"nan") if math.isnan(score) else score
+        return member, _parse_score(reader, b"nan") if math.isnan(score) else score
+
+    return read_elements(reader, SCORED, read_one)
 
 
 def _read_packed(unpack: Unpack, reader: Reader) -> Iterator[_Member]:
@@ -121,9 +124,7 @@ class SortedSetType(ContainerType[ZSet]):
         return f'"{text(member)}": {_score_text(score).decode()}'
 
     def write_rdb(self, value: ZSet, /) -> Iterator[bytes]:
-        rows = ((length(len(member)), member, struct.pack("<d", score)) for member, score in value.scores.items())
-        yield length(len(value))
-        yield from compacted(chain.from_iterable(rows))
+        return write_strings(chain.from_iterable(value.scores.items()), len(value))
 
 
 ZSET: Final = register(SortedSetType())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from raftkv.fast import weigh
 from raftkv.fast.plain_accounting import measure_objects
@@ -113,8 +113,9 @@ class StreamType(ValueType[Stream]):
     def elements(self, value: Stream, /) -> list[KeylessCommand]:
         return list(stream_commands(value))
 
-    def from_elements(self, elements: list[KeylessCommand], /) -> Replay:
-        return Replay(partial(_restore_commands, elements))
+    def from_elements(self, elements: list[Any], /) -> Replay:
+        base = elements[0] if isinstance(elements[0], Stream) else None
+        return Replay(partial(_restore_commands, elements[len(base or ()) :]), base)
 
     def add_commands(self, key: bytes, elements: list[KeylessCommand], /) -> list[list[bytes]]:
         return [with_key(within_limits(step), key) for step in elements]

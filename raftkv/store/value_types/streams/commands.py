@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from typing import Final, TypeAlias
 
+from raftkv.fast import append_stream_node
 from raftkv.store.rdb.encodings import PackedError, listpack
 from raftkv.store.rdb.primitives import Reader
-from raftkv.store.stream import ID_MIN, Id, Stream, id_of, id_text
+from raftkv.store.stream import ID_MIN, Block, Id, Stream, id_of, id_text
 from raftkv.store.value_types.streams.rdb_writer import SAME_FIELDS
 
 KeylessCommand: TypeAlias = tuple[bytes, ...]
@@ -90,16 +92,24 @@ def claim(group: bytes, consumer: bytes, entry_id: Id, delivered_ms: int, delive
 
 
 # ------------------------------------------------------------------ RDB files
-def read(reader: Reader, code: int) -> Iterator[KeylessCommand]:
+def read(reader: Reader, code: int) -> Iterator[KeylessCommand | Stream]:
     """Read a stream of RDB type ``code`` and yield the commands that recreate it. Raises ImportedFileError or
     PackedError.
+
+    If the reader builds values, the fast path may append the first entries to a stream. That stream then stands in for each
+    of their commands, so that the memory budget counts the same number of elements on every replica.
     """
-    entries = 0
+    entries, base = 0, Stream()
     for _ in range(reader.length()):
         first = reader.string()
         if len(first) != _ID_BYTES:
             raise PackedError(f"a stream node's key has {len(first)} bytes and is not a valid ID")
-        for args in _node(first, listpack(reader.string())):
+        node = reader.string()
+        if reader.builds_values and len(base) == entries and append_stream_node(base, Block, first, node):
+            yield from repeat(base, len(base) - entries)
+            entries = len(base)
+            continue
+        for args in _node(first, listpack(node)):
             entries += 1
             yield args
     length, last_id, added, deleted_id = reader.length(), _id(reader), entries, ID_MIN
