@@ -22,7 +22,7 @@ from operator import itemgetter
 from typing import Final, TypeAlias
 
 from raftkv.access.scripts import ask_for_reads, no_rights_error
-from raftkv.commands.registry import TABLE, Argv
+from raftkv.commands.registry import TABLE, Argv, lookup
 from raftkv.commands.slots import slots_of
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan, scan_groups
@@ -316,6 +316,8 @@ class Dispatcher:
         is_alone = command.name in self._routing.unbatched
         if timeout_ms is None and moved is None and not is_alone:
             kind, following = self._following(kind, commands, at + 1)
+            if kind == READ and at + 1 + len(following) < len(commands):
+                following += self._reads_with_subcommands(resolved, commands, at + 1 + len(following))
         if self.replies and (kind != self.replies.kind or timeout_ms is not None or moved is not None or is_alone):
             return 0
         if moved is not None:
@@ -366,6 +368,27 @@ class Dispatcher:
             kind = WRITE if other == WRITE else kind
         return kind, following
 
+    def _reads_with_subcommands(self, first: ResolvedCommand, commands: list[Argv], start: int) -> list[Argv]:
+        """Go on with a batch of reads where :meth:`_following` has stopped, past subcommands such as MEMORY USAGE.
+
+        Statistics count a batch by the first word of each command, so it takes only one subcommand of each.
+        """
+        routing, client, found = self._routing, self.client, list[Argv]()
+        if not self.connection.fast_path or routing.slow_path_only:
+            return found
+        seen = {first.argv[0].upper(): first.command}
+        for argv in map(commands.__getitem__, range(start, len(commands))):
+            command = routing.batchable.get(argv[0])
+            if command is None and len(argv) > 1:
+                command = routing.read_subcommands.get((argv[0], argv[1].upper()))
+            if command is None or command.write or seen.setdefault(argv[0].upper(), command) is not command:
+                break
+            needs_check = client.rights is not None or len(argv) != abs(command.arity)
+            if needs_check and admit_following(self.node, client, command, argv) is not argv:
+                break
+            found.append(argv)
+        return found
+
     def _may_mix_kinds(self, commands: list[Argv], at: int) -> bool:
         """Return whether the batch that begins with ``commands[at]`` may take reads into the log with its writes."""
         kinds = self._routing.kinds
@@ -379,7 +402,11 @@ class Dispatcher:
     ) -> None:
         """Start ``first`` and the admitted commands ``following`` it. The client has ``sent`` them, encoded as ``raw``."""
         client, counts, batch = self.client, None, [first.authorized, *following]
-        client.socket_state.last_command = sent[-1][0] if following else first.command.full_name
+        if not following:
+            client.socket_state.last_command = first.command.full_name
+        else:
+            last = sent[-1]
+            client.socket_state.last_command = last[0] if last[0] in self._routing.kinds else lookup(last).full_name
         if (tracker := None if client.tracking is None else self._tracker()) is not None:
             batch = [ask_for_reads(argv, self.node.machine.cluster_version) for argv in batch]
         if client.rights is not None or first.authorized is not first.argv or (tracker is not None and batch != sent):

@@ -97,6 +97,15 @@ class Routing(Component):
         self.batchable = plain
         """The commands that may join a whole-pipeline request, by upper-case and lower-case name."""
         self.kinds = {name: WRITE if command.write else READ for name, command in plain.items()}
+        self.read_subcommands = {
+            (name, word): sub
+            for name, command in TABLE.items()
+            for word, sub in command.subcommands.items()
+            if sub.scope == "data" and "readonly" in sub.flags and sub.keys[0]
+        }
+        """The subcommands that may join a batch of reads, by name and upper-case word. They must stay out of the log,
+        because some report on this node.
+        """
         self.table: CommandTable = {
             name: (name.upper(), command.write, command.arity)
             for name, command in TABLE.items()
