@@ -32,6 +32,7 @@
 * :func:`count_bits` and :func:`combine_bits` do the work of BITCOUNT and BITOP;
 * :func:`encode_rdb_items`, :func:`decode_rdb_elements`, :func:`expand_lzf`, :func:`decode_listpack` and
   :func:`append_stream_node` are the inner loops of RDB files and DUMP payloads;
+* :func:`read_stream_range` reads entries from the blocks of a stream;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
@@ -105,6 +106,7 @@ try:
         read_frames,
         read_groups,
         read_sockets,
+        read_stream_range,
         register_of,
         release_json,
         run,
@@ -177,7 +179,7 @@ except ImportError:
     )
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
-    from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
+    from raftkv.fast.sealed_blocks import read_stream_range, seal_entries, unseal_entries
 
 FORM: Final = "python" if run is plain.run else "c"
 
@@ -228,6 +230,7 @@ __all__ = [
     "read_frames",
     "read_groups",
     "read_sockets",
+    "read_stream_range",
     "register_of",
     "release_json",
     "run",

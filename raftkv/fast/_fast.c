@@ -52,6 +52,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("expand_lzf", expand_lzf, METH_VARARGS),
     METHOD("decode_listpack", decode_listpack, METH_VARARGS),
     METHOD("append_stream_node", append_stream_node, METH_VARARGS),
+    METHOD("read_stream_range", read_stream_range, METH_VARARGS),
     METHOD("seal_entries", seal_entries, METH_VARARGS),
     METHOD("unseal_entries", unseal_entries, METH_VARARGS),
     METHOD("read_sockets", read_sockets, METH_VARARGS),

@@ -58,6 +58,7 @@ from raftkv.fast.plain_rdb import expand_lzf as expand_lzf
 from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
+from raftkv.fast.sealed_blocks import read_stream_range as read_stream_range
 from raftkv.fast.sealed_blocks import seal_entries as seal_entries
 from raftkv.fast.sealed_blocks import unseal_entries as unseal_entries
 from raftkv.util.undo import UndoLog

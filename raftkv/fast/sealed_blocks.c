@@ -7,7 +7,7 @@
 #include "resp.h"
 #include "streams.h"
 
-enum { SEALED_HEAD_BYTES = HEAD_BYTES + ID_BYTES, VARINT_BYTES_MAX = 10 };
+enum { VARINT_BYTES_MAX = 10 };
 
 /* ---------------------------------------------------------------- seal */
 static inline char *put_varint(char *to, uint64_t number)
@@ -67,17 +67,6 @@ PyObject *seal_entries(PyObject *Py_UNUSED(module), PyObject *args)
 
 /* ---------------------------------------------------------------- unseal */
 /* These return false if the input or the room for the output ends too early. */
-static inline int take_varint(const char **at, const char *end, uint64_t *number)
-{
-    *number = 0;
-    for (int shift = 0; *at < end && shift < 64; shift += 7) {
-        *number |= (uint64_t)(**at & 127) << shift;
-        if (!(*(*at)++ & 128))
-            return 1;
-    }
-    return 0;
-}
-
 static inline int put_line(char **to, const char *limit, char mark, uint64_t number)
 {
     char spare[LINE_MAX_BYTES], *line = limit - *to >= LINE_MAX_BYTES ? *to : spare;

@@ -4,7 +4,12 @@ smaller. The form is never stored or sent.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
+
+AS_ENTRIES: Final = 0
+AS_REPLIES: Final = 1
+AS_IDS: Final = 2
+"""The forms in which entries are read: ``(id, pairs)``, ``[id as text, pairs]``, or the ID alone."""
 
 
 def seal_entries(rows: bytearray, data: bytearray, /) -> bytes | None:
@@ -21,3 +26,12 @@ def unseal_entries(block: tuple[Any, ...], rows_bytes: int, data_bytes: int, /) 
     """
     sealed = block[-1]
     return bytearray(sealed[:rows_bytes]), bytearray(sealed[rows_bytes : rows_bytes + data_bytes])
+
+
+def read_stream_range(
+    _blocks: list[Any], _low: bytes, _high: bytes, _count: int, _reverse: int, _form: int, /
+) -> list[Any] | None:
+    """Do the work of ``Stream.between`` without unsealing a block. None leaves it to that method, as this version always
+    does, and the C version if a block is damaged.
+    """
+    return None

@@ -10,6 +10,7 @@ enum {
     COUNTS_BYTES = ID_BYTES + 8 + 8,  /* of a stream: last id, entries, entries ever added */
     HEAD_BYTES = ID_BYTES + 4 + 4 + 4, /* of a block: last id, listpack size, entries ever added, bytes trimmed */
     ROW_BYTES = ID_BYTES + 4,          /* of an entry: id, end of its data */
+    SEALED_HEAD_BYTES = HEAD_BYTES + ID_BYTES,
     BLOCK_ENTRIES = 100,
     BLOCK_BYTES = 4096,
     BLOCK_PARTS = 4, /* first id, field names, rows, data */
@@ -44,6 +45,18 @@ static inline int64_t read_signed_little(const char *at, int bytes)
     while (bytes--)
         number = number << 8 | (uint8_t)at[bytes];
     return (int64_t)number;
+}
+
+/* Consume a number of a sealed block. Return false if the input ends too early. */
+static inline int take_varint(const char **at, const char *end, uint64_t *number)
+{
+    *number = 0;
+    for (int shift = 0; *at < end && shift < 64; shift += 7) {
+        *number |= (uint64_t)(**at & 127) << shift;
+        if (!(*(*at)++ & 128))
+            return 1;
+    }
+    return 0;
 }
 
 static inline void write_big(char *at, uint64_t number, int bytes)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import takewhile
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
 from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
@@ -42,6 +44,7 @@ consumer group.
 """
 UNKNOWN: Final = -1
 """The value of a group's entries-read counter when it cannot be determined."""
+_LAST: Final = b"\xff" * ID_BYTES
 _ALL_CONSUMERS: Final = object()
 
 
@@ -63,6 +66,11 @@ class PendingEntry(NamedTuple):
     def claimable_at_ms(self, idle_ms: int) -> int:
         """Return the time from which the entry counts as idle for ``idle_ms``. A released entry always does."""
         return 0 if self.consumer is None or idle_ms <= 0 else self.delivered_ms + idle_ms
+
+
+PendingRecord: TypeAlias = "tuple[bytes, Consumer | None, int, int]"
+"""The fields of a :class:`PendingEntry`."""
+_as_entry: Final = partial(tuple.__new__, PendingEntry)
 
 
 class Consumer:
@@ -227,18 +235,39 @@ class Group(Journaled, unsaved=["_claim_index"]):
         """Yield the pending entries from ID ``start`` on, optionally of one consumer. The group must not change
         meanwhile.
         """
-        if consumer is None:
-            for row in self._pending.rows(start):
-                yield self._decode_row(row[:ID_BYTES], row[ID_BYTES:])
-            return
-        for entry_id in consumer.pending.rows(start):
-            found = self.find(entry_id)
-            assert found is not None  # the group's and the consumer's pending entries are changed together
-            yield found
+        return map(_as_entry, self.records(start, _LAST, consumer))
+
+    def records(
+        self, low: bytes, high: bytes, consumer: Consumer | None = None, until_ms: int = _U64
+    ) -> Iterator[PendingRecord]:
+        """Like :meth:`pending`, as plain tuples. Skip the entries whose owners got them after ``until_ms``."""
+        runs: Iterator[bytes | bytearray] = self._pending.runs(low, high)
+        if consumer is not None and len(consumer.pending) < len(self):
+            ids = takewhile(high.__ge__, consumer.pending.rows(low))
+            runs = (entry_id + (self._pending.get(entry_id) or b"") for entry_id in ids)
+        for run in runs:
+            for entry_id, time_field, times, number in _PENDING_ROW.iter_unpack(run):
+                if time_field >= _RELEASED:
+                    yield entry_id, None, 0, times
+                elif time_field <= until_ms:
+                    yield entry_id, self._by_number[number], time_field, times
 
     def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, delivery_count: int) -> None:
         """Mark an entry as pending for ``consumer``, taking it from any previous owner."""
         self._put(entry_id, delivered_ms, delivery_count, consumer)
+
+    def deliver_new(self, ids: Sequence[bytes], consumer: Consumer, delivered_ms: int) -> None:
+        """Like :meth:`deliver`, for the first delivery of one or more sorted IDs."""
+        if self._claim_index is not None or ((edges := self.edges()) is not None and ids[0] <= edges[1]):
+            for entry_id in ids:
+                self._put(entry_id, delivered_ms, 1, consumer)
+            return
+        rest = _PENDING.pack(delivered_ms, 1, consumer.number)
+        self._pending.extend(rest.join(ids) + rest)
+        consumer.pending.extend(b"".join(ids))
+        if self._before is not None:
+            for entry_id in ids:
+                self._before.setdefault(entry_id, None)
 
     def release(self, entry_id: bytes, delivery_count: int) -> None:
         """Mark an entry as pending for no consumer. It is claimed after the entries that were released earlier."""

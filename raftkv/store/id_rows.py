@@ -107,6 +107,15 @@ class IdRows:
             self._chunks[number] = chunk[:cut]
         return None
 
+    def extend(self, rows: bytes) -> None:
+        """Add sorted rows that all follow the last one."""
+        step = CHUNK_ROWS * self.width
+        room = max(step - len(self._chunks[-1]), 0)
+        self._chunks[-1] += rows[:room]
+        for at in range(room, len(rows), step):
+            self._chunks.append(bytearray(rows[at : at + step]))
+        self._count += len(rows) // self.width
+
     def pop(self, entry_id: bytes) -> bytearray | None:
         """Remove a row and return its data, or None if there is no such row."""
         number, at, found = self._locate(entry_id)
@@ -163,6 +172,13 @@ class IdRows:
             for begin in range(at, len(chunk), self.width):
                 yield bytes(chunk[begin : begin + self.width])
             number, at = number + 1, 0
+
+    def runs(self, low: bytes, high: bytes) -> Iterator[bytearray]:
+        """Yield copies of the rows from ``low`` to ``high`` inclusive, a chunk at a time."""
+        (first, start, _), (last, stop, found) = self._locate(low), self._locate(high)
+        for number in range(first, last + 1):
+            yield self._chunks[number][start : stop + found * self.width if number == last else None]
+            start = 0
 
     def edges(self) -> tuple[bytes, bytes] | None:
         """Return the first and last IDs, or None if the table is empty."""

@@ -31,7 +31,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
-from raftkv.fast import count_rows_below, parse, seal_entries, unseal_entries
+from raftkv.fast import count_rows_below, parse, read_stream_range, seal_entries, unseal_entries
+from raftkv.fast.sealed_blocks import AS_ENTRIES, AS_IDS, AS_REPLIES
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
@@ -746,8 +747,8 @@ class Stream:
 
     def get(self, entry_id: Id) -> list[bytes] | None:
         """Return the fields and values of an entry, or None if it does not exist."""
-        found = self._find(entry_id)
-        return None if found is None else self.blocks[found[0]].readable().entries(found[1], found[1] + 1)[0][1]
+        found = self._read(entry_id, entry_id, 1, AS_ENTRIES)
+        return found[0][1] if found else None
 
     def __contains__(self, entry_id: Id) -> bool:
         return self._find(entry_id) is not None
@@ -762,10 +763,28 @@ class Stream:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
         set.
         """
+        return self._read(low, high, count, AS_ENTRIES, reverse=reverse)
+
+    def replies_between(self, low: Id, high: Id, count: int | None, *, reverse: bool = False) -> list[Any]:
+        """Like :meth:`between`, in the form that clients get: ``[id, [field, value, ...]]``."""
+        return self._read(low, high, count, AS_REPLIES, reverse=reverse)
+
+    def ids_between(self, low: Id, high: Id, count: int | None) -> list[Id]:
+        return self._read(low, high, count, AS_IDS)
+
+    def _read(self, low: Id, high: Id, count: int | None, form: int, *, reverse: bool = False) -> list[Any]:
+        count = len(self) if count is None else count
+        if (found := read_stream_range(self.blocks, low, high, count, reverse, form)) is not None:
+            return found
+        entries = self._decode_range(low, high, count, reverse=reverse)
+        if form == AS_REPLIES:
+            return [[id_text(entry_id), pairs] for entry_id, pairs in entries]
+        return [entry_id for entry_id, _ in entries] if form == AS_IDS else entries
+
+    def _decode_range(self, low: Id, high: Id, left: int, *, reverse: bool) -> list[Entry]:
         blocks, found = self.blocks, list[Entry]()
         if low > high or not blocks:
             return found
-        left = len(self) if count is None else count
         number, step = (self._block_index(high), -1) if reverse else (self._block_index(low), 1)
         while 0 <= number < len(blocks) and left > 0:
             if blocks[number].last < low if reverse else blocks[number].first > high:

@@ -29,7 +29,7 @@ from raftkv.commands.traits import Cost, NewOptions
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
-from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
+from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Id, Stream, id_after, id_of, id_text
 from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import V8
 
@@ -44,14 +44,9 @@ def _trim_cost(steps: int, per_entry: int) -> Cost:
     return lambda run: by_size(run) + 100 * run.examined
 
 
-def entries_reply(entries: list[Entry]) -> list[Reply]:
-    """Convert stream entries to their reply form, ``[id, [field, value, ...]]``."""
-    return [[id_text(entry_id), fields] for entry_id, fields in entries]
-
-
 def entries_bytes(stream: Stream, low: Id, high: Id, count: int | None) -> int:
     """Estimate the memory of a reply with up to ``count`` entries of a range. Those of one block count nothing."""
-    if (most := min(count or len(stream), len(stream))) <= BLOCK_ENTRIES:
+    if (count and count <= BLOCK_ENTRIES) or (most := min(count or len(stream), len(stream))) <= BLOCK_ENTRIES:
         return 0
     entries, fields = stream.estimate_between(low, high)
     return min(entries, most) * (2 * PAIR_BYTES + fields * ELEMENT_BYTES)
@@ -157,7 +152,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     if count == 0:
         return NIL_ARRAY
     ctx.require_memory(entries_bytes(stream, low, high, count))
-    return entries_reply(stream.between(low, high, count, reverse=reverse))
+    return stream.replies_between(low, high, count, reverse=reverse)
 
 
 @_stream_command(

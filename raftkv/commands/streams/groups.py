@@ -9,12 +9,14 @@ https://redis.io/docs/latest/commands/?group=stream
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
@@ -36,7 +38,8 @@ from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
-from raftkv.store.consumers import UNKNOWN, Group, PendingEntry
+from raftkv.store.consumers import UNKNOWN, Consumer, Group, PendingEntry, PendingRecord
+from raftkv.store.id_rows import CHUNK_ROWS
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_text
 
 _ATTEMPTS_FACTOR: Final = 10
@@ -252,11 +255,6 @@ def xack(ctx: Context, argv: Argv) -> Reply:
     return done
 
 
-def _idle_ms(ctx: Context, entry: PendingEntry) -> int:
-    """Return the idle time that XPENDING shows, which is -1 for a released entry."""
-    return -1 if entry.consumer is None else max(ctx.now_ms - entry.delivered_ms, 0)
-
-
 def _summary(group: Group) -> Reply:
     edges = group.edges()
     if edges is None:
@@ -295,14 +293,23 @@ def xpending(ctx: Context, argv: Argv) -> Reply:
         consumer = group.consumers.get(options[3])
         if consumer is None:
             return []
+    records = group.records(low, high, consumer, ctx.now_ms - idle_ms if idle_ms > 0 else INT64_MAX)
+    return _pending_reply(ctx, islice(records, max(count, 0)))
+
+
+def _pending_reply(ctx: Context, records: Iterator[PendingRecord]) -> list[Reply]:
+    """Return the rows of XPENDING. The idle time of a released entry is -1."""
     found: list[Reply] = []
-    for entry in group.pending(low, consumer):
-        if len(found) >= count or entry.entry_id > high:
-            break
-        if entry.claimable_at_ms(idle_ms) <= ctx.now_ms:
-            count_reply = counter_reply(ctx, entry.delivery_count)
-            found.append([id_text(entry.entry_id), entry.owner, _idle_ms(ctx, entry), count_reply])
+    now_ms = ctx.now_ms
+    for entry_id, owner, at_ms, times in records:
+        shown = times if times <= INT64_MAX else counter_reply(ctx, times)
+        if owner is None:
+            found.append([id_text(entry_id), b"", -1, shown])
+        else:
+            found.append([id_text(entry_id), owner.name, now_ms - at_ms if at_ms < now_ms else 0, shown])
+        if not len(found) % CHUNK_ROWS:
             ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
+    ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
     return found
 
 
@@ -446,14 +453,14 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))
     claimed: list[Reply] = []
     deleted: list[Reply] = []
+    consumer: Consumer | None = None
     for entry, fields in seen:
         if fields is None:
             group.acknowledge(entry.entry_id)
             deleted.append(id_text(entry.entry_id))
             continue
-        group.deliver(
-            entry.entry_id, active_consumer(ctx, group, argv[3]), ctx.now_ms, entry.delivery_count + (not ids_only)
-        )
+        consumer = consumer or active_consumer(ctx, group, argv[3])
+        group.deliver(entry.entry_id, consumer, ctx.now_ms, entry.delivery_count + (not ids_only))
         claimed.append(id_text(entry.entry_id) if ids_only else [id_text(entry.entry_id), fields])
     return [id_text(next_id), claimed, deleted]
 

@@ -5,7 +5,7 @@ Source: https://redis.io/docs/latest/commands/xinfo-stream/, version 8.8.
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Final
 
@@ -16,7 +16,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.streams.args import counter_reply, printable_name, subcommand_error
-from raftkv.commands.streams.entries import entries_bytes, entries_reply
+from raftkv.commands.streams.entries import entries_bytes
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -95,9 +95,9 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
         pending = sum([min(len(group), count or len(group)) for group in stream.groups.values()])
         ctx.require_memory(entries_bytes(stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
         groups: list[Reply] = [_full_group(ctx, stream, name, limit) for name in sorted(stream.groups)]
-        return info | {b"entries": entries_reply(stream.between(ID_MIN, ID_MAX, limit)), b"groups": groups}
-    edges = [entries_reply(stream.between(ID_MIN, ID_MAX, 1, reverse=reverse)) for reverse in (False, True)]
-    first, last = (found[0] if found else None for found in edges)
+        return info | {b"entries": stream.replies_between(ID_MIN, ID_MAX, limit), b"groups": groups}
+    (first,) = stream.replies_between(ID_MIN, ID_MAX, 1) or (None,)
+    (last,) = stream.replies_between(ID_MIN, ID_MAX, 1, reverse=True) or (None,)
     return info | {b"groups": len(stream.groups), b"first-entry": first, b"last-entry": last}
 
 
@@ -105,8 +105,14 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
 def _estimate_tree_nodes(_ctx: Context, stream: Stream) -> int:
     """Return the size of Redis' radix tree. That of a long stream is extrapolated."""
     counted = stream.blocks[:_BLOCKS_COUNTED]
-    nodes = _tree_nodes([block.first for block in counted], 0)
+    nodes = _cached_tree_nodes(*[block.first for block in counted])
     return nodes * len(stream.blocks) // len(counted) if counted else nodes
+
+
+@lru_cache(maxsize=256)
+def _cached_tree_nodes(*ids: bytes) -> int:
+    """Monitors ask again and again, and a stream's oldest blocks change only when it is trimmed."""
+    return _tree_nodes([*ids], 0)
 
 
 def _tree_nodes(ids: list[bytes], at: int) -> int:

@@ -18,13 +18,13 @@ from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.commands.streams.args import active_consumer, counter_reply, group_at, parse_id, seen_consumer
-from raftkv.commands.streams.entries import entries_bytes, entries_reply
+from raftkv.commands.streams.entries import entries_bytes
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.rules import versioned
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
-from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_before, id_text
+from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_text
 from raftkv.versions import LATEST, V8
 
 REPEATED_BYTES_MAX: Final = 16 << 20
@@ -266,8 +266,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
             ctx.require_memory(size := size + entries_bytes(stream, after, ID_MAX, options.count))
-            entries = stream.between(id_after(after) or ID_MAX, ID_MAX, options.count)
-            found.append((key, entries_reply(entries)))
+            found.append((key, stream.replies_between(id_after(after) or ID_MAX, ID_MAX, options.count)))
     return found or NIL_ARRAY
 
 
@@ -382,26 +381,23 @@ def _deliver_new(ctx: Context, stream: Stream, group: Group, options: _Options, 
     """Deliver the consumer group's new entries and mark them pending. With NOACK, they count as acknowledged at once."""
     if stream.last_entry_id <= group.last_id:
         return []
-    entries = stream.between(id_after(group.last_id) or ID_MAX, ID_MAX, count)
-    _advance(ctx, stream, group, entries)
-    if entries and not options.no_ack:
-        consumer = active_consumer(ctx, group, options.consumer)
-        for entry_id, _ in entries:
-            group.deliver(entry_id, consumer, ctx.now_ms, 1)
-    if options.claim_ms is None:
-        return entries_reply(entries)
-    return [[id_text(entry_id), fields, 0, 0] for entry_id, fields in entries]
+    start = id_after(group.last_id) or ID_MAX
+    ids, entries = stream.ids_between(start, ID_MAX, count), stream.replies_between(start, ID_MAX, count)
+    _advance(ctx, stream, group, ids)
+    if ids and not options.no_ack:
+        group.deliver_new(ids, active_consumer(ctx, group, options.consumer), ctx.now_ms)
+    return entries if options.claim_ms is None else [[*entry, 0, 0] for entry in entries]
 
 
 @versioned
-def _advance(_ctx: Context, stream: Stream, group: Group, entries: list[Entry]) -> None:
-    """Move the group past ``entries``, and count them as read."""
+def _advance(_ctx: Context, stream: Stream, group: Group, ids: list[Id]) -> None:
+    """Move the group past the entries with these IDs, and count them as read."""
     first_id = stream.first_entry_id
-    for entry_id, _ in entries:
-        has_gap = group.last_id < first_id or stream.has_deleted_from(group.last_id)
-        if group.read != UNKNOWN and not has_gap:
-            group.read += 1
-        elif stream.added:
+    for done, entry_id in enumerate(ids):
+        if group.read != UNKNOWN and group.last_id >= first_id and not stream.has_deleted_from(group.last_id):
+            group.read, group.last_id = group.read + len(ids) - done, ids[-1]  # no gap follows
+            return
+        if stream.added:
             group.read = stream.position_of(entry_id)
         group.last_id = entry_id
 

@@ -9,7 +9,7 @@ from raftkv.legacy import amends, replaces
 from raftkv.protocol.replies import Reply
 from raftkv.rules import Rule
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
-from raftkv.store.stream import Entry, Id, Stream
+from raftkv.store.stream import Id, Stream
 
 _LATER_FIELDS: Final = frozenset((*info._NO_PRODUCERS, b"nacked-count", b"active-time", b"inactive"))
 
@@ -68,8 +68,8 @@ def _has_gap(stream: Stream, entry_id: Id) -> bool:
 
 
 @replaces(reads._advance)
-def _advance(_ctx: Context, stream: Stream, group: Group, delivered: list[Entry]) -> None:
-    for entry_id, _ in delivered:
+def _advance(_ctx: Context, stream: Stream, group: Group, delivered: list[Id]) -> None:
+    for entry_id in delivered:
         if group.read != UNKNOWN and not _has_gap(stream, entry_id):
             group.read += 1
         elif stream.added:

@@ -14,8 +14,9 @@ from raftkv.fast import stream_node
 from raftkv.store.consumers import Group
 from raftkv.store.id_rows import ID_BYTES
 from raftkv.store.listpack import element, integer, listpack
+from raftkv.store.parts import compacted
 from raftkv.store.rdb.primitives import length
-from raftkv.store.stream import Block, Id, Stream
+from raftkv.store.stream import ID_MAX, ID_MIN, Block, Id, Stream
 
 SAME_FIELDS: Final = 2
 """The flag of an entry whose field names equal those of its listpack's master entry."""
@@ -66,8 +67,10 @@ def _signed(number: int) -> int:
 
 def _pending(group: Group) -> Iterator[bytes]:
     yield length(len(group))
-    for entry in group.pending():
-        yield entry.entry_id + entry.delivered_ms.to_bytes(8, "little") + length(entry.delivery_count)
+    records = group.records(ID_MIN, ID_MAX)
+    yield from compacted(
+        entry_id + at_ms.to_bytes(8, "little") + length(times) for entry_id, _, at_ms, times in records
+    )
     owners = {name: (consumer.seen_ms, consumer.pending.packed()) for name, consumer in group.consumers.items()}
     if group.released:  # this format needs an owner for every entry, so the consumer with the empty name gets them
         seen_ms, _ = owners.get(b"", (0, b""))
