@@ -15,6 +15,7 @@
 * :func:`read_groups` decodes the common parts of a log entry;
 * :func:`split_replies` and :func:`decode_scalars` take encoded replies apart, :func:`total_length` measures them, and
   :func:`encode_reply` encodes the reply of a Python handler;
+* :func:`measure_payload` and :func:`encode_parts` measure and encode replies of any length;
 * :func:`split_by_shard` and :func:`merge_replies` divide a pipeline among shards and put its replies back in order,
   :func:`describe_commands` lists its slots and names, and :func:`advance_replies` finds where replies end;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
@@ -89,6 +90,7 @@ try:
         decode_score,
         delete_keys,
         describe_commands,
+        encode_parts,
         encode_rdb_items,
         encode_reply,
         expand_lzf,
@@ -97,6 +99,7 @@ try:
         holds_cold_values,
         interleave,
         key_slot,
+        measure_payload,
         merge_replies,
         murmur,
         parse,
@@ -177,6 +180,7 @@ except ImportError:
         encode_rdb_items,
         expand_lzf,
     )
+    from raftkv.fast.plain_replies import encode_parts, measure_payload
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.sealed_blocks import read_stream_range, seal_entries, unseal_entries
@@ -213,6 +217,7 @@ __all__ = [
     "decode_score",
     "delete_keys",
     "describe_commands",
+    "encode_parts",
     "encode_rdb_items",
     "encode_reply",
     "expand_lzf",
@@ -221,6 +226,7 @@ __all__ = [
     "holds_cold_values",
     "interleave",
     "key_slot",
+    "measure_payload",
     "merge_replies",
     "murmur",
     "parse",

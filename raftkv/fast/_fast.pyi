@@ -55,6 +55,8 @@ from raftkv.fast.plain_rdb import decode_listpack as decode_listpack
 from raftkv.fast.plain_rdb import decode_rdb_elements as decode_rdb_elements
 from raftkv.fast.plain_rdb import encode_rdb_items as encode_rdb_items
 from raftkv.fast.plain_rdb import expand_lzf as expand_lzf
+from raftkv.fast.plain_replies import encode_parts as encode_parts
+from raftkv.fast.plain_replies import measure_payload as measure_payload
 from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
