@@ -36,7 +36,7 @@ def _variance(values: Sequence[float], correction: int) -> float:
     if len(values) == 1:
         return 0.0
     mean = _mean(values)
-    return _total([(value - mean) * (value - mean) for value in values]) / (len(values) - correction)
+    return _total([(offset := value - mean) * offset for value in values]) / (len(values) - correction)
 
 
 REDUCERS: Final[dict[str, Callable[[Sequence[float]], float]]] = {
@@ -67,7 +67,9 @@ def reduce_values(name: str, values: Sequence[float]) -> float | None:
     """Apply an aggregator other than ``twa``. Return None if there is no value of the kind that it looks at."""
     if name == "countall":
         return float(len(values)) or None
-    numbers = [*filterfalse(math.isnan, values)]
+    numbers = [*values]
+    if math.isnan(sum(numbers)):  # true if any value is NaN, however the sum is rounded
+        numbers = [*filterfalse(math.isnan, numbers)]
     if name == "countnan":
         return float(len(values) - len(numbers)) or None
     return REDUCERS[name](numbers) if numbers else None
@@ -82,7 +84,9 @@ def aggregate(name: str, samples: Samples, start: int, stop: int, last: int) -> 
     if name != "twa":
         result = reduce_values(name, values)
     else:
-        points = [point for point in zip(times, values, strict=True) if not math.isnan(point[1])]
+        points = [*zip(times, values, strict=True)]
+        if math.isnan(sum(values)):
+            points = [point for point in points if not math.isnan(point[1])]
         result = _time_weighted(points, samples.before(start), samples.after(last), start, stop) if points else None
     return math.nan if result is not None and math.isnan(result) else result  # processors differ in the sign of NaN
 
@@ -111,5 +115,5 @@ def _time_weighted(points: list[Sample], before: Sample | None, after: Sample | 
         points.append((stop, _interpolate(points[-1], after, stop)))
     if len(points) == 1:
         return points[0][1]
-    areas = [(left[1] / 2 + right[1] / 2) * (right[0] - left[0]) for left, right in pairwise(points)]
+    areas = [(left * 0.5 + right * 0.5) * (end - begin) for (begin, left), (end, right) in pairwise(points)]
     return _total(areas) / (points[-1][0] - points[0][0])
