@@ -33,7 +33,7 @@
 * :func:`count_bits` and :func:`combine_bits` do the work of BITCOUNT and BITOP;
 * :func:`encode_rdb_items`, :func:`decode_rdb_elements`, :func:`expand_lzf`, :func:`decode_listpack` and
   :func:`append_stream_node` are the inner loops of RDB files and DUMP payloads;
-* :func:`read_stream_range` reads entries from the blocks of a stream;
+* :func:`read_stream_range` reads entries from the blocks of a stream, and :func:`describe_pending` from its groups;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
@@ -90,6 +90,7 @@ try:
         decode_score,
         delete_keys,
         describe_commands,
+        describe_pending,
         encode_parts,
         encode_rdb_items,
         encode_reply,
@@ -172,6 +173,7 @@ except ImportError:
     from raftkv.fast.plain_find_cold import find_cold
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
+    from raftkv.fast.plain_pending import describe_pending
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
     from raftkv.fast.plain_rdb import (
         append_stream_node,
@@ -217,6 +219,7 @@ __all__ = [
     "decode_score",
     "delete_keys",
     "describe_commands",
+    "describe_pending",
     "encode_parts",
     "encode_rdb_items",
     "encode_reply",

@@ -55,6 +55,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("decode_listpack", decode_listpack, METH_VARARGS),
     METHOD("append_stream_node", append_stream_node, METH_VARARGS),
     METHOD("read_stream_range", read_stream_range, METH_VARARGS),
+    METHOD("describe_pending", describe_pending, METH_VARARGS),
     METHOD("seal_entries", seal_entries, METH_VARARGS),
     METHOD("unseal_entries", unseal_entries, METH_VARARGS),
     METHOD("read_sockets", read_sockets, METH_VARARGS),

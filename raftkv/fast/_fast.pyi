@@ -46,6 +46,7 @@ from raftkv.fast.plain_numbers import decode_score as decode_score
 from raftkv.fast.plain_numbers import interleave as interleave
 from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
 from raftkv.fast.plain_numbers import within_bounds as within_bounds
+from raftkv.fast.plain_pending import describe_pending as describe_pending
 from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import describe_commands as describe_commands
 from raftkv.fast.plain_proxy import merge_replies as merge_replies

@@ -44,6 +44,7 @@ Function register_of;                                     /* sketches.c */
 FastFunction raise_sketch;                                /* sketches.c */
 Function read_sockets, write_replies;                     /* sockets.c */
 Function read_stream_range;                               /* stream_ranges.c */
+Function describe_pending;                                /* stream_ranges.c */
 Function murmur;                                          /* values.c */
 FastFunction prefix_commands;                             /* scripting/native/accelerator.c */
 Function replace_unpack;                                  /* scripting/native/accelerator.c */

@@ -28,6 +28,7 @@
     F(name_eventual, "eventual")                   \
     F(name_items, "items")                         \
     F(name_merge_into, "_merge_into")              \
+    F(name_name, "name")                           \
     F(name_placed, "placed")                       \
     F(name_prefixes, "prefixes")                   \
     F(name_release_positions, "release_positions") \

@@ -1,4 +1,5 @@
-/* Reads a range of a stream straight from its open and sealed blocks. sealed_blocks.py documents the function. */
+/* Reads ranges of a stream straight from its blocks and pending lists. sealed_blocks.py and plain_pending.py document the
+ * two functions. */
 #include "module.h"
 #include "streams.h"
 
@@ -232,5 +233,46 @@ PyObject *read_stream_range(PyObject *Py_UNUSED(module), PyObject *args)
         Py_SETREF(found, PyErr_Occurred() ? NULL : Py_NewRef(Py_None));
     if (collects)
         PyGC_Enable();
+    return found;
+}
+
+/* ---------------------------------------------------------------- pending entries */
+enum { PENDING_TIME = ID_BYTES, PENDING_COUNT = PENDING_TIME + 8, PENDING_OWNER = PENDING_COUNT + 8, PENDING_BYTES = PENDING_OWNER + 4 };
+
+static PyObject *owner_name(PyObject *owners, const char *row)
+{
+    PyObject *number = PyLong_FromUnsignedLong(read32(row + PENDING_OWNER));
+    PyObject *owner = number ? PyObject_GetItem(owners, number) : NULL, *name = owner ? PyObject_GetAttr(owner, name_name) : NULL;
+    Py_XDECREF(number);
+    Py_XDECREF(owner);
+    return name;
+}
+
+static int append_pending(PyObject *found, const char *row, PyObject *owners, long long idle, uint64_t count_max)
+{
+    PyObject *entry = untracked(PyList_New(4)), **items = entry ? PySequence_Fast_ITEMS(entry) : NULL;
+    int done = entry && (items[0] = id_object(read_id(row), 1)) && (items[1] = idle < 0 ? PyBytes_FromString("") : owner_name(owners, row)) &&
+               (items[2] = PyLong_FromLongLong(idle)) && (items[3] = PyLong_FromUnsignedLongLong(Py_MIN(read64(row + PENDING_COUNT), count_max))) &&
+               !PyList_Append(found, entry);
+    Py_XDECREF(entry);
+    return done;
+}
+
+PyObject *describe_pending(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *owners, *found;
+    Py_buffer rows;
+    long long most, now_ms, idle_ms;
+    unsigned long long count_max;
+    if (!PyArg_ParseTuple(args, "y*OLLLK", &rows, &owners, &most, &now_ms, &idle_ms, &count_max))
+        return NULL;
+    found = PyList_New(0);
+    for (Py_ssize_t at = 0; found && rows.len - at >= PENDING_BYTES && PyList_GET_SIZE(found) < most; at += PENDING_BYTES) {
+        const char *row = (const char *)rows.buf + at;
+        long long at_ms = (long long)read64(row + PENDING_TIME), idle = at_ms < 0 ? -1 : at_ms < now_ms ? now_ms - at_ms : 0;
+        if ((idle < 0 || idle >= idle_ms) && !append_pending(found, row, owners, idle, count_max))
+            Py_CLEAR(found);
+    }
+    PyBuffer_Release(&rows);
     return found;
 }

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from itertools import takewhile
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
+from raftkv.fast import describe_pending
 from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
 from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined, pack_generated
@@ -66,11 +66,6 @@ class PendingEntry(NamedTuple):
     def claimable_at_ms(self, idle_ms: int) -> int:
         """Return the time from which the entry counts as idle for ``idle_ms``. A released entry always does."""
         return 0 if self.consumer is None or idle_ms <= 0 else self.delivered_ms + idle_ms
-
-
-PendingRecord: TypeAlias = "tuple[bytes, Consumer | None, int, int]"
-"""The fields of a :class:`PendingEntry`."""
-_as_entry: Final = partial(tuple.__new__, PendingEntry)
 
 
 class Consumer:
@@ -235,22 +230,20 @@ class Group(Journaled, unsaved=["_claim_index"]):
         """Yield the pending entries from ID ``start`` on, optionally of one consumer. The group must not change
         meanwhile.
         """
-        return map(_as_entry, self.records(start, _LAST, consumer))
+        for run in self.runs(start, _LAST, consumer):
+            for at in range(0, len(run), _PENDING_BYTES):
+                yield self._decode_row(run[at : at + ID_BYTES], run[at + ID_BYTES : at + _PENDING_BYTES])
 
-    def records(
-        self, low: bytes, high: bytes, consumer: Consumer | None = None, until_ms: int = _U64
-    ) -> Iterator[PendingRecord]:
-        """Like :meth:`pending`, as plain tuples. Skip the entries whose owners got them after ``until_ms``."""
-        runs: Iterator[bytes | bytearray] = self._pending.runs(low, high)
-        if consumer is not None and len(consumer.pending) < len(self):
-            ids = takewhile(high.__ge__, consumer.pending.rows(low))
-            runs = (entry_id + (self._pending.get(entry_id) or b"") for entry_id in ids)
-        for run in runs:
-            for entry_id, time_field, times, number in _PENDING_ROW.iter_unpack(run):
-                if time_field >= _RELEASED:
-                    yield entry_id, None, 0, times
-                elif time_field <= until_ms:
-                    yield entry_id, self._by_number[number], time_field, times
+    def runs(self, low: bytes, high: bytes, consumer: Consumer | None = None) -> Iterator[bytes]:
+        """Yield the packed pending entries in a range of IDs, several at a time. The group must not change meanwhile."""
+        if consumer is None or len(consumer.pending) == len(self):
+            return self._pending.runs(low, high)
+        ids = takewhile(high.__ge__, consumer.pending.rows(low))
+        return (entry_id + (self._pending.get(entry_id) or b"") for entry_id in ids)
+
+    def describe(self, run: bytes, most: int, now_ms: int, idle_ms: int, count_max: int) -> list[Any]:
+        """Apply :func:`raftkv.fast.describe_pending` to one of the :meth:`runs`."""
+        return describe_pending(run, self._by_number, most, now_ms, idle_ms, count_max)
 
     def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, delivery_count: int) -> None:
         """Mark an entry as pending for ``consumer``, taking it from any previous owner."""

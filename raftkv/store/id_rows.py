@@ -173,11 +173,11 @@ class IdRows:
                 yield bytes(chunk[begin : begin + self.width])
             number, at = number + 1, 0
 
-    def runs(self, low: bytes, high: bytes) -> Iterator[bytearray]:
-        """Yield copies of the rows from ``low`` to ``high`` inclusive, a chunk at a time."""
+    def runs(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        """Yield the rows from ``low`` to ``high`` inclusive, a chunk at a time."""
         (first, start, _), (last, stop, found) = self._locate(low), self._locate(high)
         for number in range(first, last + 1):
-            yield self._chunks[number][start : stop + found * self.width if number == last else None]
+            yield bytes(self._chunks[number][start : stop + found * self.width if number == last else None])
             start = 0
 
     def edges(self) -> tuple[bytes, bytes] | None:

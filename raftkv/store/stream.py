@@ -27,11 +27,12 @@ from functools import lru_cache
 from itertools import chain, islice
 from operator import itemgetter
 from struct import Struct
+from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
-from raftkv.fast import count_rows_below, parse, read_stream_range, seal_entries, unseal_entries
+from raftkv.fast import count_rows_below, parse, read_stream_range, seal_entries, unseal_entries, weigh
 from raftkv.fast.sealed_blocks import AS_ENTRIES, AS_IDS, AS_REPLIES
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
@@ -74,6 +75,9 @@ _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
 """The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
+_OPEN_OBJECTS_BYTES: Final = 272
+_SEALED_OBJECTS_BYTES: Final = 216
+"""The Python objects of a block without its entries. Asking them for their sizes would take most of MEMORY USAGE's time."""
 
 
 def id_of(ms: int, sequence: int) -> Id:
@@ -127,9 +131,9 @@ class Block(NamedTuple):
     def readable(self) -> Block:
         return self
 
-    def objects(self) -> tuple[object, ...]:
-        """Return the Python objects that make up the block, except for its field names."""
-        return self, self.first, self.rows, self.data
+    def measure(self) -> int:
+        """Return the bytes that the block uses in this process, without its field names."""
+        return _OPEN_OBJECTS_BYTES + self.rows.__alloc__() + self.data.__alloc__()
 
     @property
     def size(self) -> int:
@@ -291,8 +295,8 @@ class SealedBlock(NamedTuple):
         """Like :meth:`opened`, but the result is shared and must not be changed."""
         return _last_opened(self)
 
-    def objects(self) -> tuple[object, ...]:
-        return self, self.first, self.size, self.entries
+    def measure(self) -> int:
+        return _SEALED_OBJECTS_BYTES + len(self.entries)
 
     @property
     def oldest(self) -> Id:
@@ -376,11 +380,16 @@ class Stream:
         """Yield each block for reading, without keeping it open."""
         return (block.opened() for block in self.blocks)
 
-    def containers(self) -> list[object]:
-        """Return the top-level Python objects that hold the stream's data, such as its list of blocks, for memory
-        measurement. The blocks and consumer groups inside them are not included.
-        """
-        return [self, self.blocks, self._counts, self.groups]
+    def measure(self, samples: int) -> int:
+        """Return the bytes that the stream uses in this process, extrapolated from ``samples`` blocks (0 for all)."""
+        blocks = self.blocks[:: len(self.blocks) // samples + 1] if samples else self.blocks
+        size, fields = 0, None
+        for block in blocks:
+            size += block.measure()
+            if block.fields is not fields:  # neighbours may share them
+                size += getsizeof(fields := block.fields) + weigh(fields)
+        size = size and size * len(self.blocks) // len(blocks) + 8 * len(self.blocks)
+        return _STREAM_BYTES + size + sum(map(Group.memory, self.groups.values()))
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""

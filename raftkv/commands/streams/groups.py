@@ -9,14 +9,12 @@ https://redis.io/docs/latest/commands/?group=stream
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
+from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
@@ -38,8 +36,7 @@ from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
-from raftkv.store.consumers import UNKNOWN, Consumer, Group, PendingEntry, PendingRecord
-from raftkv.store.id_rows import CHUNK_ROWS
+from raftkv.store.consumers import UNKNOWN, Consumer, Group, PendingEntry
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_text
 
 _ATTEMPTS_FACTOR: Final = 10
@@ -293,23 +290,13 @@ def xpending(ctx: Context, argv: Argv) -> Reply:
         consumer = group.consumers.get(options[3])
         if consumer is None:
             return []
-    records = group.records(low, high, consumer, ctx.now_ms - idle_ms if idle_ms > 0 else INT64_MAX)
-    return _pending_reply(ctx, islice(records, max(count, 0)))
-
-
-def _pending_reply(ctx: Context, records: Iterator[PendingRecord]) -> list[Reply]:
-    """Return the rows of XPENDING. The idle time of a released entry is -1."""
     found: list[Reply] = []
-    now_ms = ctx.now_ms
-    for entry_id, owner, at_ms, times in records:
-        shown = times if times <= INT64_MAX else counter_reply(ctx, times)
-        if owner is None:
-            found.append([id_text(entry_id), b"", -1, shown])
-        else:
-            found.append([id_text(entry_id), owner.name, now_ms - at_ms if at_ms < now_ms else 0, shown])
-        if not len(found) % CHUNK_ROWS:
-            ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
-    ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
+    count_max = counter_reply(ctx, 2**64 - 1)
+    for run in group.runs(low, high, consumer):
+        found += group.describe(run, count - len(found), ctx.now_ms, idle_ms, count_max)
+        ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
+        if len(found) >= count:
+            break
     return found
 
 

@@ -377,15 +377,18 @@ class Dispatcher:
         if not self.connection.fast_path or routing.slow_path_only:
             return found
         seen = {first.argv[0].upper(): first.command}
+        admitted: set[tuple[bytes, bytes, int]] = set()  # for an unrestricted user, nothing else matters
         for argv in map(commands.__getitem__, range(start, len(commands))):
-            command = routing.batchable.get(argv[0])
-            if command is None and len(argv) > 1:
-                command = routing.read_subcommands.get((argv[0], argv[1].upper()))
-            if command is None or command.write or seen.setdefault(argv[0].upper(), command) is not command:
-                break
-            needs_check = client.rights is not None or len(argv) != abs(command.arity)
-            if needs_check and admit_following(self.node, client, command, argv) is not argv:
-                break
+            name = argv[0]
+            command = routing.batchable.get(name)
+            word = argv[1] if command is None and len(argv) > 1 else b""
+            if client.rights is not None or (name, word, len(argv)) not in admitted:
+                command = command or routing.read_subcommands.get((name, word.upper()))
+                if command is None or command.write or seen.setdefault(name.upper(), command) is not command:
+                    break
+                if admit_following(self.node, client, command, argv) is not argv:
+                    break
+                admitted.add((name, word, len(argv)))
             found.append(argv)
         return found
 

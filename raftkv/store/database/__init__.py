@@ -14,7 +14,7 @@ uses only those before it:
 A database is 16384 small tables (:class:`raftkv.fast.KeyTable`), one per hash slot, rather than one large table, for four reasons:
 
 * a table is rebuilt all at once when it grows, which for millions of keys would be a long pause;
-* SCAN needs a cursor that stays valid after any change and on any node, and the slot number is such a cursor;
+* SCAN needs a cursor that stays valid after any change and on any node, and the slot number is the basis of one;
 * CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT need only one lookup;
 * the state digest is cached per slot, so only changed slots are rehashed.
 

@@ -43,8 +43,8 @@ class HashType(ContainerType[HashValue]):
     }
 
     def encoding(self, value: HashValue, /) -> bytes:
-        small = len(value) <= _LISTPACK_ENTRIES_MAX and all(
-            len(item) <= LISTPACK_BYTES_MAX for item in chain.from_iterable(value.items())
+        small = (
+            len(value) <= _LISTPACK_ENTRIES_MAX and max(map(len, [b"", *value, *value.values()])) <= LISTPACK_BYTES_MAX
         )
         return b"listpack" if small else b"hashtable"
 

@@ -232,3 +232,16 @@ def test_a_bug_in_a_merge_or_a_capture_costs_one_key(make_cluster):
     assert one.delete("k") == 1
     wait_on_all_nodes(cluster, lambda client: client.exists("k", "unloggable") == 0)
     cluster.wait_ready()
+
+
+def test_a_scan_of_one_slot_goes_on_at_any_node(eventual):
+    nodes, names = clients(eventual), [f"{{tag}}{number}" for number in range(600)]
+    for at, node in enumerate(nodes):
+        node.mset(dict.fromkeys(names[at :: len(nodes)], 1))
+    cluster_wait(lambda: all(node.dbsize() == len(names) for node in nodes), "all keys")
+    cursor, pages = None, []
+    while cursor != 0:
+        cursor, page = nodes[len(pages) % len(nodes)].scan(cursor or 0, count=20)
+        pages.append(page)
+    assert max(map(len, pages)) <= 40
+    assert sorted(name for page in pages for name in page) == sorted(names)

@@ -127,6 +127,15 @@ def test_scan_pages_end_within_large_slots(proxy):
     assert sorted(found) == sorted(names)
 
 
+def test_a_pipeline_of_subcommands_spans_shards(proxy):
+    fill(proxy)
+    commands = [
+        (*words, name) for name in NAMES[:30] for words in (["MEMORY", "USAGE"], ["GET"], ["OBJECT", "ENCODING"])
+    ]
+    commands.insert(40, ("MGET", *NAMES[:9]))
+    assert pipeline(proxy, *commands) == [proxy.request(*command) for command in commands]
+
+
 def test_keys_may_be_in_several_slots(proxy):
     assert proxy.call("MSET", "a", 1, "b", 2) == proxy.call("WATCH", "a", "b") == "OK"
     assert pipeline(proxy, ("MULTI",), ("INCR", "a"), ("INCR", "b"), ("EXEC",))[-1] == [2, 3]

@@ -166,3 +166,43 @@ def test_a_forked_child_reads_a_stream_without_copying_its_pages():
         assert private_bytes() - before < size // 3
 
     assert os.waitpid(forked.start("reading", read), 0)[1] == 0
+
+
+@needs_c
+@pytest.mark.parametrize("seed", range(3))
+def test_ranges_are_read_alike_in_c_and_in_python(seed, monkeypatch):
+    def read():
+        rng, stream = Random(seed), stream_of(450)
+        stream.append(ID_MAX, [b"own", b""])
+        ids = [ID_MIN, *stream.ids_between(ID_MIN, ID_MAX, None)]
+        for _ in range(200):
+            stream.delete(rng.choice(ids))
+            span = *rng.choices(ids, k=2), rng.choice([None, 0, 1, 7, 150, 2**63 - 1])
+            yield stream.ids_between(*span), stream.replies_between(*span), stream.replies_between(*span, reverse=True)
+
+    seen = [*read(), *history(seed)]
+    monkeypatch.setattr(streams, "read_stream_range", sealed_blocks.read_stream_range)
+    assert seen == [*read(), *history(seed)]
+
+
+@needs_c
+def test_a_range_of_damaged_blocks_is_declined_or_bounded():
+    rng, (sealed, opened), declined = Random(1), stream_of(110).blocks, 0
+    for _ in range(2000):
+        block, part = rng.choice([(sealed, "entries"), (opened, "rows"), (opened, "data")])
+        good = getattr(block, part)
+        at = rng.randrange(len(good))
+        bad = block._replace(**{part: good[:at] + rng.randbytes(2) + good[at + 2 :] * rng.randrange(2)})
+        found = streams.read_stream_range([bad], ID_MIN, ID_MAX, 90, rng.randrange(2), rng.randrange(3))
+        assert found is None or len(found) <= 90
+        declined += found is None
+    assert declined
+
+
+def test_measured_memory_is_near_what_is_allocated():
+    tracemalloc.start()
+    try:
+        stream = stream_of(3000)
+        assert STREAM.measure_memory(stream, 0) == pytest.approx(tracemalloc.get_traced_memory()[0], rel=0.1)
+    finally:
+        tracemalloc.stop()

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, ClassVar, Final
 
-from raftkv.fast import weigh
-from raftkv.fast.plain_accounting import measure_objects
 from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part
@@ -101,14 +99,7 @@ class StreamType(ValueType[Stream]):
         return value.memory()
 
     def measure_memory(self, value: Stream, samples: int, /) -> int:
-        blocks = (
-            value.blocks[:: len(value.blocks) // min(samples, _SAMPLED_BLOCKS_MAX) + 1] if samples else value.blocks
-        )
-        fields = {id(block.fields): block.fields for block in blocks}.values()  # neighbours may share them
-        parts = [part for block in blocks for part in block.objects()]
-        groups = sum([group.memory() for group in value.groups.values()])
-        sampled = measure_objects((*parts, *fields)) + sum(map(weigh, fields))
-        return measure_objects(value.containers()) + sampled * len(value.blocks) // max(len(blocks), 1) + groups
+        return value.measure(min(samples, _SAMPLED_BLOCKS_MAX))
 
     def elements(self, value: Stream, /) -> list[KeylessCommand]:
         return list(stream_commands(value))

@@ -14,7 +14,6 @@ from raftkv.fast import stream_node
 from raftkv.store.consumers import Group
 from raftkv.store.id_rows import ID_BYTES
 from raftkv.store.listpack import element, integer, listpack
-from raftkv.store.parts import compacted
 from raftkv.store.rdb.primitives import length
 from raftkv.store.stream import ID_MAX, ID_MIN, Block, Id, Stream
 
@@ -22,6 +21,9 @@ SAME_FIELDS: Final = 2
 """The flag of an entry whose field names equal those of its listpack's master entry."""
 
 _U64: Final = 1 << 64
+_PENDING: Final = struct.Struct(">16sqQ4x")
+"""A packed pending entry: its ID, its delivery time (negative if it was released) and its delivery count."""
+_DELIVERY: Final = struct.Struct("<16sQ")
 
 
 def parts(stream: Stream) -> Iterator[bytes]:
@@ -67,10 +69,11 @@ def _signed(number: int) -> int:
 
 def _pending(group: Group) -> Iterator[bytes]:
     yield length(len(group))
-    records = group.records(ID_MIN, ID_MAX)
-    yield from compacted(
-        entry_id + at_ms.to_bytes(8, "little") + length(times) for entry_id, _, at_ms, times in records
-    )
+    for run in group.runs(ID_MIN, ID_MAX):
+        rows = _PENDING.iter_unpack(run)
+        yield b"".join(
+            [_DELIVERY.pack(entry_id, at_ms * (at_ms > 0)) + length(count) for entry_id, at_ms, count in rows]
+        )
     owners = {name: (consumer.seen_ms, consumer.pending.packed()) for name, consumer in group.consumers.items()}
     if group.released:  # this format needs an owner for every entry, so the consumer with the empty name gets them
         seen_ms, _ = owners.get(b"", (0, b""))
