@@ -15,6 +15,7 @@ succeed (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
@@ -52,6 +53,7 @@ from persistence.writer import DiskState, begin_segment
 
 PROGRESS_INTERVAL = 4096
 """The number of records between two progress reports."""
+READ_BYTES = 64 << 10
 
 
 @dataclass(slots=True)
@@ -190,6 +192,21 @@ class Tail:
             file.pwrite([bytes(min(ZERO_SLICE_BYTES, self.size - offset))], offset)
 
 
+def _read_sparse(file: File) -> tuple[bytes | mmap.mmap, int]:
+    """Return a file's content, and an offset from which on it is all zeros.
+
+    Much of a preallocated segment is zeros. They are read, but take no memory, whose page faults cost more than reading.
+    """
+    if (size := file.size()) <= READ_BYTES:
+        return file.pread(size, 0), size
+    content, zeros, end = mmap.mmap(-1, size, mmap.MAP_PRIVATE), bytes(READ_BYTES), 0
+    for offset in range(0, size, READ_BYTES):
+        if (part := file.pread(min(READ_BYTES, size - offset), offset)) != zeros:
+            end = offset + len(part)
+            content[offset:end] = part
+    return content, end
+
+
 class LoadedSegment:
     """A segment read fully into memory, with its file left open. Raises CorruptLogError if the header is corrupt."""
 
@@ -197,13 +214,15 @@ class LoadedSegment:
         path = join(directory, segment_name(number))
         file = files.open(path)
         try:
-            self.content = file.pread(file.size(), 0)
+            self.content, self._zeros_start = _read_sparse(file)
             self.header = decode_segment_header(memoryview(self.content)[:DATA_START], path, number)
         except BaseException:
             file.close()
             raise
         self.segment = Segment(number, file, self.header.marker)
         self._round_start = self.segment.end
+        self._traces: list[int] = []
+        """The offsets after the last valid record at which the marker occurs."""
 
     def records(self, expected_end: int | None) -> Iterator[Record]:
         """Yield all records. ``expected_end`` is None for the newest segment, whose tail may be torn.
@@ -219,8 +238,7 @@ class LoadedSegment:
 
     def tail(self) -> Tail:
         """Return the tail of the newest segment. Call this after :meth:`records` is exhausted."""
-        end = self.segment.end
-        traces = marker_offsets(self.content, self.segment.marker, end)
+        end, traces = self.segment.end, self._traces
         if not traces and decode_at(memoryview(self.content), end, self.segment.marker, any_marker=True) is not None:
             traces = [end]
         return Tail(self.content[self._round_start : end], traces, len(self.content))
@@ -233,7 +251,8 @@ class LoadedSegment:
                     path, end, f"no valid record here, though records used to extend to offset {expected_end}"
                 )
             return
-        proof = find_proof_of_damage(self.content, self.segment.marker, end)
+        self._traces = marker_offsets(self.content, self.segment.marker, end, self._zeros_start)
+        proof = find_proof_of_damage(self.content, self.segment.marker, end) if self._traces else None
         if proof is not None:
             reason = f"no valid record here, though the record at {proof.offset} was written after this one was durable"
             raise CorruptLogError(path, end, reason)

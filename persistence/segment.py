@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from mmap import mmap
 from struct import Struct
 
 from crc32c import crc32c
@@ -148,7 +149,7 @@ def walk(content: memoryview, marker: int) -> Iterator[Record]:
         offset = record.end
 
 
-def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None:
+def find_proof_of_damage(content: bytes | mmap, marker: int, end: int) -> Record | None:
     """Return a record that proves that the invalid bytes at offset ``end`` are corruption and not a torn write, or
     None.
 
@@ -163,12 +164,12 @@ def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None
     return None
 
 
-def marker_offsets(content: bytes, marker: int, start: int) -> list[int]:
-    """Return the offsets at or after ``start`` where ``marker``, the four bytes that start each record, occurs."""
+def marker_offsets(content: bytes | mmap, marker: int, start: int, stop: int | None = None) -> list[int]:
+    """Return the offsets from ``start`` up to ``stop`` where ``marker``, the four bytes that start each record, occurs."""
     pattern = marker.to_bytes(4, "little")
-    offsets = []
-    offset = content.find(pattern, start)
+    offsets, end = [], len(content) if stop is None else stop + len(pattern)
+    offset = content.find(pattern, start, end)
     while offset >= 0:
         offsets.append(offset)
-        offset = content.find(pattern, offset + 1)
+        offset = content.find(pattern, offset + 1, end)
     return offsets
