@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import WRAPPER_ASSIGNMENTS, cache, partial, update_wrapper
 from importlib import import_module
 from inspect import Signature, signature
+from types import CodeType
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from raftkv.versions import LATEST
@@ -38,6 +39,12 @@ def rules_of(version: int, *, in_server: bool = False) -> dict[Rule, Rule]:
     return rules
 
 
+@cache
+def _compiled(source: str) -> CodeType:
+    """Most rules have the same parameters, and compiling each would lengthen a node's start."""
+    return compile(source, "<versioned>", "exec")
+
+
 def versioned(current: F) -> F:
     """Mark a function or method that :mod:`raftkv.legacy` overrides.
 
@@ -59,7 +66,8 @@ def versioned(current: F) -> F:
         "current_": current,
         "rules_of": partial(rules_of, in_server=True) if in_server else rules_of,
     }
-    exec(compile(source, f"<versioned {current.__qualname__}>", "exec"), scope)  # noqa: S102 -- made of parameter names
+    exec(_compiled(source), scope)  # noqa: S102 -- made of parameter names
     rule = update_wrapper(scope["rule_"], current, (*WRAPPER_ASSIGNMENTS, "__defaults__", "__kwdefaults__"))
+    scope["rule_"].__code__ = scope["rule_"].__code__.replace(co_filename=f"<versioned {current.__qualname__}>")
     CURRENT[rule] = current
     return cast("F", rule)

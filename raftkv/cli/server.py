@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftkv.cli.lean_imports import lean_imports
 from raftkv.config import OTHER_FLAGS, SETTINGS, load
 from raftkv.errors import RaftKVError
+from raftkv.util.garbage import without_gc
 from raftkv.util.setting_types import YesNo
 
 EXIT_CONFIG: Final = 2
@@ -54,7 +55,7 @@ def serve(given: dict[str, Any]) -> int:
     if file is None:
         file = os.environ.get("RAFTKV_CONFIG") or None
     settings = load(None if file is None else Path(file), os.environ, given)
-    with lean_imports():
+    with lean_imports(), without_gc(freeze=True):
         from raftkv.server import start
 
     try:

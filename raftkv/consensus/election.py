@@ -91,6 +91,10 @@ class ElectionGuard:
         self._timeout_s = self._random_timeout_s()
         self._deadline = self._core.monotonic() + self._timeout_s
 
+    def expire_timer(self) -> None:
+        """Start a pre-vote at the next tick."""
+        self._deadline = self._core.monotonic()
+
     def _random_timeout_s(self) -> float:
         timing = self._core.timing
         return timing.election_min_s + (timing.election_max_s - timing.election_min_s) * self._core.rng.random()
@@ -168,7 +172,7 @@ class ElectionGuard:
         elif core.is_majority(1) and peer in core.peers:
             # The candidate lags, as a spare follower does under load, and its vote is enough to elect this node. So
             # campaign now instead of when this node's own timer expires. In a larger group that could split the vote.
-            self._deadline = core.monotonic()
+            self.expire_timer()
 
     def on_pre_vote_granted(self, peer: str, message: Grant) -> None:
         if self._pre_vote_term == message.term and peer in self._core.peers:

@@ -216,6 +216,7 @@ class RaftNode:
         self._log.start_committer(durable, failed)
         self.replica.tick()
         await self.links.start(*self._listen)
+        self.replica.campaign_if_alone()
         self._on_timer()
         self._running.acquire()
         Thread(target=self._run_heartbeats, args=(cpu_time,), name="pulse", daemon=True).start()

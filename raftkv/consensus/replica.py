@@ -311,6 +311,11 @@ class Replica:
         if kind not in _QUIET_MESSAGES or self.transfer.target:
             core.changed = True
 
+    def campaign_if_alone(self) -> None:
+        """Skip the first election timeout if there can be no other leader or lease. Call this after the first tick."""
+        if self.membership.latest.has_only_had(self.core.node_id):
+            self.election.expire_timer()
+
     def tick(self) -> None:
         """Run a full step after a timer or a message: elections, commit, apply, sending and callbacks."""
         core = self.core

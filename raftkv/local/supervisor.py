@@ -31,9 +31,12 @@ from raftkv.config import Settings, load_keywords
 from raftkv.errors import RaftKVError
 from raftkv.local import messages
 from raftkv.platform.processes import die_with
-from raftkv.server import start
 from raftkv.util import forked
+from raftkv.util.garbage import without_gc
 from raftkv.util.setting_types import split_address
+
+with without_gc(freeze=True):
+    from raftkv.server import start
 
 NODE_POLL_S: Final = 0.005
 OWNER_POLL_S: Final = 0.25

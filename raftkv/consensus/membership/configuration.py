@@ -109,6 +109,10 @@ class Configuration:
         """Return the member with this id, or None."""
         return next((member for member in self.members if member.node_id == node_id), None)
 
+    def has_only_had(self, node_id: str) -> bool:
+        """Return whether a node is known to be the only member so far. Removals leave no trace without disk ids."""
+        return self.ids == (node_id,) and not self.removed and bool(self.members[0].disk or not self.index)
+
     @property
     def voters(self) -> tuple[str, ...]:
         return tuple(member.node_id for member in self.members if member.voter)

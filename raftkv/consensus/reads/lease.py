@@ -12,7 +12,8 @@ The lease depends on these conditions:
   liveness depends on clocks.
 * **Stickiness**: a voter that acknowledged a probe neither votes nor campaigns for an election timeout
   (:class:`ElectionGuard`), and a member that is about to campaign does not acknowledge (:meth:`Replica._on_probe`).
-* **Restarts**: a restarted voter assumes that it has just had leader contact (:class:`ElectionGuard`).
+* **Restarts**: a restarted voter assumes that it has just had leader contact (:class:`ElectionGuard`), unless its
+  cluster has never had another member.
 * **Leadership transfers** bypass stickiness. Once TimeoutNow has been sent there is no lease for the rest of the term,
   because a delayed TimeoutNow can still be obeyed (:meth:`Lease.revoke_for_term`). A TimeoutNow is valid only for an
   election in the next term, so it cannot affect later leases.

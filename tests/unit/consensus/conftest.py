@@ -11,12 +11,11 @@ from chaos.sim.scripted.verbs import Script
 from chaos.sim.simulation import pinned
 
 
-class Trio:
-    """A scripted cluster of three nodes, led by n1."""
+class Scripted:
+    """A cluster that runs the verbs of the simulator's scripts."""
 
     def __init__(self, stack):
         self.script = Script(stack)
-        self.run("cluster nodes=3", "elect n1", "settle")
 
     def run(self, *commands):
         play(self.script, Block([], list(commands), [], 0))
@@ -34,7 +33,14 @@ class Trio:
 
 
 @pytest.fixture
-def trio():
+def scripted():
     with ExitStack() as stack:
         stack.enter_context(pinned())
-        yield Trio(stack)
+        yield Scripted(stack)
+
+
+@pytest.fixture
+def trio(scripted):
+    """Three nodes, led by n1."""
+    scripted.run("cluster nodes=3", "elect n1", "settle")
+    return scripted
