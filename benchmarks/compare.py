@@ -2,7 +2,7 @@
 
 Everything runs on loopback and on one disk. By default it measures the main table, how the cost of a write scales
 with the number of keys, latency across a network, the memory of values, the CPU time of commands and of
-application workloads, the capacity of shards, and overload.
+application workloads, snapshots and restarts, the capacity of shards, and overload.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from benchmarks import (
     latency,
     members,
     persistence,
+    recovery,
     report,
     rounds,
     scaling,
@@ -97,14 +98,14 @@ def _failover_etcd(run: Run) -> None:
 
 # ---------------------------------------------------------------- persistence
 def disk(run: Run) -> None:
-    """Measure group commit, recovery, snapshots and compression, once each."""
+    """Measure group commit, log replay, snapshots and compression, once each."""
     keys, directory = run.extent.memory_keys, run.directory
 
     def record(figure: str, value: float) -> None:
         run.figures_of_keys(figure, [value])
 
     run.attempt("group commit", lambda: persistence.group_commit(directory, run.extent.seconds, record))
-    run.attempt("recovery", lambda: persistence.recovery(directory, keys, record))
+    run.attempt("log replay", lambda: persistence.replay(directory, keys, record))
     run.attempt("snapshot pause", lambda: persistence.snapshot_pause(directory, keys, record))
     run.attempt("compression", lambda: persistence.compression(directory, keys, record))
 
@@ -126,6 +127,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "memory": memory,
     "failover": failovers,
     "persistence": disk,
+    "recovery": recovery.measure,
     "members": eventual_members,
     "eventual-values": eventual_values.measure,
     "applications": applications.measure,
@@ -143,7 +145,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "vectors": vectors.measure,
 }
 """Parts that are measured once, after the rounds."""
-DEFAULT_PARTS: Final = ("table", "scaling", "latency", "values", "commands", "applications", "capacity")
+DEFAULT_PARTS: Final = ("table", "scaling", "latency", "values", "recovery", "commands", "applications", "capacity")
 PARTS: Final = ("table", "scaling", "latency", *rounds.CASES, *SINGLE)
 
 
@@ -199,7 +201,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         "--workloads",
         default="",
         metavar="WORDS",
-        help="in applications and capacity, only the workloads whose name contains one of these words",
+        help="in applications, capacity and recovery, only the workloads whose name contains one of these words",
     )
     parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
     parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")

@@ -95,6 +95,12 @@ COMMAND_GOALS: Final = tuple(
     )
 )
 
+RECOVERY_GOALS: Final = tuple(
+    Goal(f"{step} : Redis 8.8, {summary}", f"recovery/{step} : Redis 8.8, {summary}", (), wanted, at_most=True)
+    for step in ("snapshot", "restart")
+    for summary, wanted in (("geometric mean", 1.5), ("worst", 3.0))
+)
+
 TO_REDIS: Final = "CPU, three nodes : Redis 8.8"
 TO_ONE_SHARD: Final = "CPU, three shards : one"
 BUSIEST: Final = "busiest node, three shards : one"
@@ -271,10 +277,6 @@ GOALS: Final = (
         ("disk/plain fdatasync /s",),
         0.8,
     ),
-    Goal("1 M keys from a snapshot, seconds", "raftkv/snapshot load s", (), 3.0, at_most=True),
-    Goal(
-        "1 M keys from a snapshot : Redis' RDB load", "raftkv/snapshot load s", ("redis/RDB load s",), 3.0, at_most=True
-    ),
     Goal("log replay, commands a second", "raftkv/log replay commands /s", (), 150_000.0),
     Goal("log replay : Redis' AOF load", "raftkv/log replay commands /s", ("redis/AOF load commands /s",), 0.25),
     Goal("snapshot of 1 M keys, worst latency, ms", "raftkv/snapshot max ms, load 0", (), 20.0, at_most=True),
@@ -305,6 +307,7 @@ GOALS: Final = (
         at_most=True,
     ),
     Goal("leader killed: raftkv : etcd", "raftkv/failover s", ("etcd/failover s",), 1.0, at_most=True),
+    *RECOVERY_GOALS,
     *COMMAND_GOALS,
     *COST_GOALS,
     *CLUSTER_GOALS,

@@ -1,4 +1,4 @@
-"""Measures a node's persistence: group commit, recovery, snapshots and compression.
+"""Measures a node's persistence: group commit, log replay, the size and pause of snapshots, and compression.
 
 This is one part of the comparison (``--only persistence``). The baseline is the same work done by Redis or by the bare
 system call, in the same run and the same directory.
@@ -91,22 +91,19 @@ def group_commit(directory: Path, seconds: float, record: Recorder) -> None:
         record(f"raftkv/log durable entries /s, {writers} writers", entries)
 
 
-# ------------------------------------------------------------------ recovery and snapshots
-def recovery(directory: Path, keys: int, record: Recorder) -> None:
-    """Measure recovery time and memory for the same data from raftkv's log and snapshot, and Redis' AOF and RDB."""
+# ------------------------------------------------------------------ replay and snapshots
+def replay(directory: Path, keys: int, record: Recorder) -> None:
+    """Measure log replay, the size of a snapshot, and the memory after loading either, beside Redis' AOF and RDB."""
     with OneRaftKV(directory) as node:
         fill(node.port, keys)
         log_s, _, replay_s = node.recover()
         record("raftkv/log replay commands /s", keys / (log_s + replay_s))
         record("raftkv/memory after log replay MiB", resident_mib(node.pid(0)))
-        began = time.monotonic()
         node.call("SAVE")
-        record("raftkv/snapshot write s", time.monotonic() - began)
         newest = SnapshotStore(str(node.members[0].data / "snapshots")).newest()
         assert newest is not None  # it was just written
         record("raftkv/snapshot MiB", newest.size_bytes / MIB)
-        _, snapshot_s, _ = node.recover()
-        record("raftkv/snapshot load s", snapshot_s)
+        node.recover()
         record("raftkv/memory after snapshot load MiB", resident_mib(node.pid(0)))
     with OneRedisWithAof(directory) as redis:
         fill(redis.port, keys)
@@ -114,11 +111,9 @@ def recovery(directory: Path, keys: int, record: Recorder) -> None:
         record("redis/memory after AOF load MiB", resident_mib(redis.processes[0].pid))
     with OneRedis(directory) as redis:
         fill(redis.port, keys)
-        began = time.monotonic()
         redis.call("SAVE")
-        record("redis/RDB write s", time.monotonic() - began)
         record("redis/RDB MiB", (redis.directory / "data0" / "dump.rdb").stat().st_size / MIB)
-        record("redis/RDB load s", redis.recover())
+        redis.recover()
         record("redis/memory after RDB load MiB", resident_mib(redis.processes[0].pid))
 
 

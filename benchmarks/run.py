@@ -47,7 +47,7 @@ class Extent:
     rate: int | None = None
     """The operations per second in that part, if they should not depend on the delay."""
     words: tuple[str, ...] = ("",)
-    """The parts ``applications`` and ``capacity`` run only the workloads with one of these in their name."""
+    """The parts ``applications``, ``capacity`` and ``recovery`` run only workloads with one of these in their name."""
 
     def includes(self, workload: str) -> bool:
         return any(word.lower() in workload.lower() for word in self.words)

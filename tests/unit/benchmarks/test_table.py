@@ -84,7 +84,11 @@ def test_the_document_has_its_documented_size():
 @pytest.mark.parametrize(
     ("words", "parts", "rows"),
     [
-        ("", {"table", "scaling", "latency", "values", "commands", "applications", "capacity"}, set(table.ROWS)),
+        (
+            "",
+            {"table", "scaling", "latency", "values", "recovery", "commands", "applications", "capacity"},
+            set(table.ROWS),
+        ),
         ("--all", set(compare.PARTS), set(table.ROWS)),
         ("--only failover,memory", {"failover", "memory"}, set(table.ROWS)),
         ("--rows cjson,idle", {"table"}, {"cjson", "idle"}),
