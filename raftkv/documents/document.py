@@ -233,9 +233,7 @@ class Document:
         return 0 if isinstance(self._form, bytes) else self._form.strings
 
     def __len__(self) -> int:
-        """Return the approximate size in bytes. The snapshot writer uses ``len`` to decide how many values fit in a
-        frame.
-        """
+        """Return the approximate size in bytes."""
         return self.memory
 
     @property
@@ -324,10 +322,12 @@ class Document:
         if form not in (_TEXT, _TREE):
             raise ValueError(f"a document of form {form!r}")
         try:
-            root = text.parse(written)
+            if form == _TREE:
+                return cls(_Tree(text.parse(written)))
+            text.check(written)
         except CommandError as error:
             raise ValueError(error.message) from error
-        return cls(written.strip() if form == _TEXT else _Tree(root))
+        return cls(written.strip())
 
     def split(self) -> Iterator[bytes]:
         """Yield :meth:`pack` in pieces (:mod:`raftkv.documents.pieces`), or whole if the document cannot be large."""

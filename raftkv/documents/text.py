@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from raftkv.errors import CommandError
 from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
@@ -39,6 +41,8 @@ _DEPTH_DELTAS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NO_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[{]}"')
 _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789E", b"000000000e")
 _LONG_DIGITS: Final = b"0" * 19
+_HUGE_DIGITS: Final = b"0" * 309
+"""No shorter integer is too large for a double."""
 
 
 def _double(text: str) -> float:
@@ -94,6 +98,17 @@ def parse(text: bytes) -> Any:
             "double quotes and finite numbers"
         ) from None
     return value
+
+
+def check(text: bytes) -> None:
+    """Raise as :func:`parse` does. msgspec checks a short text faster, and is as strict except about long integers."""
+    check_depth(text)
+    try:
+        msgspec.json.decode(text)
+    except (msgspec.DecodeError, ValueError):
+        parse(text)
+    if len(text) >= len(_HUGE_DIGITS) and _HUGE_DIGITS in text.translate(_NUMBER_SHAPES):
+        parse(text)
 
 
 def parsed_bytes(text: bytes) -> int:

@@ -25,6 +25,11 @@
   looks for them in a slot;
 * :func:`database_parts` collects the arguments that describe a database to :func:`run` and to scripts;
 * :class:`SavepointBase` opens and commits the savepoint of a script or transaction;
+* :func:`key_frames` and :func:`deadline_frames` write the keys of a snapshot, and :func:`load_keys` and
+  :func:`load_deadlines` read them;
+* :func:`pack_container`, :func:`split_container` and :func:`pack_parts` serialize containers and lists of strings, and
+  :func:`unpack_container`, :class:`ContainerBuilder` and :func:`unpack_parts` are their inverses;
+* :func:`store_entries` and :func:`load_entries` do the same for a sealed block of a stream;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
@@ -60,6 +65,7 @@ try:
         ClientSocket,
         ColdTotals,
         ColdValue,
+        ContainerBuilder,
         ExpiryIndex,
         HashValue,
         IndexedSet,
@@ -76,6 +82,7 @@ try:
         count_registers,
         count_rows_below,
         database_parts,
+        deadline_frames,
         decode_scalars,
         decode_score,
         delete_keys,
@@ -85,9 +92,15 @@ try:
         has_prefix,
         holds_cold_values,
         interleave,
+        key_frames,
         key_slot,
+        load_deadlines,
+        load_entries,
+        load_keys,
         merge_replies,
         murmur,
+        pack_container,
+        pack_parts,
         parse,
         parse_decimal,
         raise_registers,
@@ -105,9 +118,13 @@ try:
         seal_entries,
         set_lazy_queue,
         split_by_shard,
+        split_container,
         split_replies,
+        store_entries,
         stream_node,
         total_length,
+        unpack_container,
+        unpack_parts,
         unseal_entries,
         use_slabs,
         weigh,
@@ -122,6 +139,7 @@ except ImportError:
         from raftkv.fast.containers.sets import IndexedSet
         from raftkv.fast.containers.zsets import Scores, ZSet
     from raftkv.fast.containers.json_trees import adopt_json, release_json
+    from raftkv.fast.containers.packing import ContainerBuilder, pack_container, split_container, unpack_container
     from raftkv.fast.containers.registers import count_registers, raise_registers
     from raftkv.fast.containers.sorted_rows import count_rows_below
     from raftkv.fast.plain import (
@@ -154,12 +172,15 @@ except ImportError:
     from raftkv.fast.plain_cold import ColdTotals, ColdValue, holds_cold_values
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
+    from raftkv.fast.plain_key_frames import deadline_frames, key_frames, load_deadlines, load_keys
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
+    from raftkv.fast.plain_parts import pack_parts, unpack_parts
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
+    from raftkv.fast.stored_blocks import load_entries, store_entries
 
 FORM: Final = "python" if run is plain.run else "c"
 
@@ -168,6 +189,7 @@ __all__ = [
     "ClientSocket",
     "ColdTotals",
     "ColdValue",
+    "ContainerBuilder",
     "ExpiryIndex",
     "HashValue",
     "IndexedSet",
@@ -184,6 +206,7 @@ __all__ = [
     "count_registers",
     "count_rows_below",
     "database_parts",
+    "deadline_frames",
     "decode_scalars",
     "decode_score",
     "delete_keys",
@@ -193,9 +216,15 @@ __all__ = [
     "has_prefix",
     "holds_cold_values",
     "interleave",
+    "key_frames",
     "key_slot",
+    "load_deadlines",
+    "load_entries",
+    "load_keys",
     "merge_replies",
     "murmur",
+    "pack_container",
+    "pack_parts",
     "parse",
     "parse_decimal",
     "raise_registers",
@@ -213,9 +242,13 @@ __all__ = [
     "seal_entries",
     "set_lazy_queue",
     "split_by_shard",
+    "split_container",
     "split_replies",
+    "store_entries",
     "stream_node",
     "total_length",
+    "unpack_container",
+    "unpack_parts",
     "unseal_entries",
     "use_slabs",
     "weigh",

@@ -37,6 +37,17 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("has_prefix", key_has_prefix, METH_FASTCALL),
     METHOD("find_cold", find_cold, METH_FASTCALL),
     METHOD("holds_cold_values", holds_cold_values, METH_O),
+    METHOD("pack_container", pack_container, METH_O),
+    METHOD("split_container", split_container, METH_O),
+    METHOD("unpack_container", unpack_container, METH_VARARGS),
+    METHOD("deadline_frames", deadline_frames, METH_VARARGS),
+    METHOD("key_frames", key_frames, METH_VARARGS),
+    METHOD("load_deadlines", load_deadlines, METH_VARARGS),
+    METHOD("load_keys", load_keys, METH_VARARGS),
+    METHOD("pack_parts", pack_parts, METH_O),
+    METHOD("unpack_parts", unpack_parts, METH_O),
+    METHOD("store_entries", store_entries, METH_O),
+    METHOD("load_entries", load_entries, METH_O),
     METHOD("set_lazy_queue", set_lazy_queue, METH_O),
     METHOD("use_slabs", use_slabs, METH_O),
     METHOD("key_slot", key_slot, METH_O),
@@ -86,10 +97,10 @@ PyMODINIT_FUNC PyInit__fast(void)
     PyTypeObject *const types[] = {
         &AcceleratorType, &ClientSocketType, &ColdTotalsType, &ColdValueType, &ExpiryIndexType, &HashValueType,
         &IndexedSetType,  &KeyTableType,     &LedgerType,     &ListValueType, &SavepointType,   &ScoresType,
-        &ZSetType,
+        &ZSetType,        &ContainerBuilderType,
     };
     PyObject *module;
-    if (!constants_init() || PyType_Ready(&GarbageType) || PyType_Ready(&KeyIteratorType))
+    if (!constants_init() || PyType_Ready(&GarbageType) || PyType_Ready(&KeyIteratorType) || PyType_Ready(&KeyFramesType) || PyType_Ready(&PiecesType))
         return NULL;
     module = PyModule_Create(&MODULE);
     for (size_t i = 0; module && i < sizeof types / sizeof types[0]; i++)

@@ -3,6 +3,10 @@ from typing import TypeVar, overload
 
 from raftkv.fast.containers.json_trees import adopt_json as adopt_json
 from raftkv.fast.containers.json_trees import release_json as release_json
+from raftkv.fast.containers.packing import ContainerBuilder as ContainerBuilder
+from raftkv.fast.containers.packing import pack_container as pack_container
+from raftkv.fast.containers.packing import split_container as split_container
+from raftkv.fast.containers.packing import unpack_container as unpack_container
 from raftkv.fast.containers.registers import count_registers as count_registers
 from raftkv.fast.containers.registers import raise_registers as raise_registers
 from raftkv.fast.containers.sorted_rows import count_rows_below as count_rows_below
@@ -38,12 +42,18 @@ from raftkv.fast.plain_cold import ColdValue as ColdValue
 from raftkv.fast.plain_cold import holds_cold_values as holds_cold_values
 from raftkv.fast.plain_expiry_index import ExpiryIndex as ExpiryIndex
 from raftkv.fast.plain_find_cold import find_cold as find_cold
+from raftkv.fast.plain_key_frames import deadline_frames as deadline_frames
+from raftkv.fast.plain_key_frames import key_frames as key_frames
+from raftkv.fast.plain_key_frames import load_deadlines as load_deadlines
+from raftkv.fast.plain_key_frames import load_keys as load_keys
 from raftkv.fast.plain_key_table import KeyTable as KeyTable
 from raftkv.fast.plain_key_table import key_slot as key_slot
 from raftkv.fast.plain_numbers import decode_score as decode_score
 from raftkv.fast.plain_numbers import interleave as interleave
 from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
 from raftkv.fast.plain_numbers import within_bounds as within_bounds
+from raftkv.fast.plain_parts import pack_parts as pack_parts
+from raftkv.fast.plain_parts import unpack_parts as unpack_parts
 from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import describe_commands as describe_commands
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
@@ -53,6 +63,8 @@ from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
 from raftkv.fast.sealed_blocks import seal_entries as seal_entries
 from raftkv.fast.sealed_blocks import unseal_entries as unseal_entries
+from raftkv.fast.stored_blocks import load_entries as load_entries
+from raftkv.fast.stored_blocks import store_entries as store_entries
 from raftkv.util.undo import UndoLog
 
 _Default = TypeVar("_Default")

@@ -8,16 +8,21 @@ typedef PyObject *FastFunction(PyObject *module, PyObject *const *args, Py_ssize
 typedef PyObject *KeywordFunction(PyObject *module, PyObject *const *args, Py_ssize_t nargs, PyObject *keywords);
 
 Function holds_cold_values;                               /* cold.c */
+Function pack_parts, unpack_parts;                        /* columns.c */
 Function adopt_json, release_json;                        /* containers/json_trees.c */
 Function set_lazy_queue;                                  /* containers/lazy_free.c */
+Function pack_container, split_container;                 /* containers/packing.c */
 FastFunction raise_registers;                             /* containers/registers.c */
 Function count_registers;                                 /* containers/registers.c */
 Function use_slabs;                                       /* containers/slabs.c */
 Function count_rows_below;                                /* containers/sorted_rows.c */
+Function unpack_container;                                /* containers/unpacking.c */
 Function capture_strings, apply_strings;                  /* eventual.c */
 FastFunction find_cold;                                   /* find_cold.c */
 FastFunction read_frames;                                 /* frames.c */
 FastFunction read_groups;                                 /* groups.c */
+Function key_frames, deadline_frames;                     /* key_frames.c */
+Function load_keys, load_deadlines;                       /* key_frames.c */
 Function key_slot;                                        /* key_table_type.c */
 FastFunction weigh_key;                                   /* key_table_type.c */
 Function weigh;                                           /* ledger.c */
@@ -38,12 +43,16 @@ Function seal_entries, unseal_entries;                    /* sealed_blocks.c */
 Function register_of;                                     /* sketches.c */
 FastFunction raise_sketch;                                /* sketches.c */
 Function read_sockets, write_replies;                     /* sockets.c */
+Function store_entries, load_entries;                     /* stored_blocks.c */
 Function murmur;                                          /* values.c */
 FastFunction prefix_commands;                             /* scripting/native/accelerator.c */
 Function replace_unpack;                                  /* scripting/native/accelerator.c */
 Function bind_lua;                                        /* scripting/native/lua_api.c */
 
 extern PyTypeObject GarbageType;                          /* containers/lazy_free.c */
+extern PyTypeObject PiecesType;                           /* containers/packing.c */
+extern PyTypeObject ContainerBuilderType;                 /* containers/unpacking.c */
+extern PyTypeObject KeyFramesType;                        /* key_frames.c */
 extern PyTypeObject KeyIteratorType;                      /* key_table_type.c */
 extern PyTypeObject ClientSocketType;                     /* sockets.c */
 extern PyTypeObject AcceleratorType;                      /* scripting/native/accelerator.c */

@@ -1,5 +1,5 @@
 """The form in which a stream keeps its full blocks in memory (:mod:`raftkv.store.stream`). Only the C version makes them
-smaller. The form is never stored or sent.
+smaller. Its form is also stored (:mod:`raftkv.fast.stored_blocks`), so it must not change.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ first byte of a body gives the frame type:
 ``E``  end      total number of keys (u64) and of expiry times (u64); nothing may follow
 =====  =======  ==================================================================================================
 
-The layout is columnar because Python can load a million keys per second only if :mod:`struct` and slicing work in bulk.
+The layout is columnar so that, without the C extension, :mod:`struct` and slicing can work in bulk.
 The insertion order of keys, fields and members is preserved: it affects replies, and a replica that loaded a snapshot
 must reply like one that did not. Chunk boundaries have no meaning, and the loader accepts any split of the stream.
 
@@ -70,11 +70,8 @@ MAGIC: Final = b"raftkv"
 FRAME: Final = struct.Struct("<QQ")
 HEADER: Final = struct.Struct("<c6sHq")
 COUNT: Final = struct.Struct("<cH")
-KEYS: Final = struct.Struct("<cBIIB")
-"""The header of a keys frame: ``K``, database, slot count, key count, and whether a type column follows (if not, all
-values are strings).
-"""
-EXPIRY: Final = struct.Struct("<cBI")
+PREFIX: Final = struct.Struct("<cB")
+"""The type and database of a ``K`` or ``X`` frame. :mod:`raftkv.fast.plain_key_frames` handles the rest."""
 COPY: Final = struct.Struct("<cBB")
 END: Final = struct.Struct("<cQQ")
 END_BYTES: Final = END.size

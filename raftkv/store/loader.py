@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import errno
-import gc
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from itertools import accumulate, pairwise
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -25,13 +23,12 @@ from raftkv.store.dump_format import (
     COPY,
     COUNT,
     END,
-    EXPIRY,
     FRAME,
     FULL_SEARCH_VERSION,
     HEADER,
-    KEYS,
     LARGE,
     MAGIC,
+    PREFIX,
     TYPES_VERSION,
     VALUES,
 )
@@ -41,10 +38,11 @@ from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.parts import corrupt_snapshot, split_by_lengths, unpack_parts
 from raftkv.store.pieces import Joining
-from raftkv.store.slots import key_slot
 from raftkv.store.timeseries.series import packed_labels
+from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import BY_NUMBER, newest_snapshot_version
 from raftkv.store.value_types.timeseries import TIME_SERIES
+from raftkv.util.garbage import without_gc
 
 _AWAITED: Final = object()
 """Holds the place of a cold value in its slot's table until the loader reaches that value."""
@@ -52,20 +50,6 @@ _KINDS: Final = b"HNISKLVXCDPE"
 _FRAME_BODY_MAX: Final = 1 << 40
 """The largest valid frame length. A larger length indicates corruption."""
 _decode_layouts: Final = msgspec.msgpack.Decoder(list[Layout]).decode
-
-
-@contextmanager
-def _without_gc() -> Iterator[None]:
-    """Disable Python's garbage collector while a snapshot is loaded. None of the loaded objects is garbage, and
-    scanning them would double the load time.
-    """
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
 
 
 def load(chunks: Iterable[bytes], placement: Placement | None = None) -> Keyspace:
@@ -128,13 +112,13 @@ class IncrementalLoader:
         loader = self._loader
         if len(self._buffer) < FRAME.size and not loader.unwritten:
             return True
-        with _without_gc():
+        with without_gc():  # scanning the loaded objects would double the time
             try:
                 while loader.flush(needs_disk=is_serving):
                     body = _take_frame(self._buffer)
                     if body is None:
                         return True
-                    loader.load_frame(body)
+                    loader.load_frame(body, is_serving=is_serving)
                     if is_serving and body[:1] == b"D":
                         break
             except (struct.error, ValueError, IndexError, KeyError, CommandError, msgspec.DecodeError) as error:
@@ -197,8 +181,10 @@ class _FrameLoader:
         self._allowed = b"H"
         """The kinds of frame that may come next."""
         self._large: _Large | None = None
+        self._unpackers = {number: kind.unpack for number, kind in BY_NUMBER.items()}
+        self._unpackers[COLD_TYPE] = lambda _raw: _AWAITED
 
-    def load_frame(self, body: bytes) -> None:
+    def load_frame(self, body: bytes, *, is_serving: bool) -> None:
         """Load the body of one frame."""
         kind = body[:1]
         if self._large is not None or kind == b"M":
@@ -212,13 +198,13 @@ class _FrameLoader:
         elif kind == b"K":
             self._keys(body)
         elif kind == b"L":
-            self._begin_large(body)
+            self._begin_large(body, is_serving=is_serving)
         elif kind == b"V":
             self._values(body)
         elif kind in {b"I", b"S"}:
             self._index(body)
         elif kind == b"X":
-            self._expiry(body)
+            self.keyspace.databases[body[1]].restore_expiries(body, PREFIX.size)
         elif kind == b"C":
             self._copy(body)
         elif kind == b"D":
@@ -277,32 +263,24 @@ class _FrameLoader:
             finish_builds(database)
 
     def _keys(self, body: bytes) -> None:
-        _, index, slots, count, has_kinds = KEYS.unpack_from(body)
-        at = KEYS.size
-        table = struct.unpack_from(f"<{slots}H{slots}I", body, at)
-        at += 6 * slots
-        kinds = b""
-        if has_kinds:
-            kinds = body[at : at + count]
-            at += count
-        key_lengths = struct.unpack_from(f"<{count}I", body, at)
-        value_lengths = struct.unpack_from(f"<{count}Q", body, at + 4 * count)
-        keys, at = split_by_lengths(body, key_lengths, at + 12 * count)
-        values: list[Any]
-        values, at = split_by_lengths(body, value_lengths, at)
-        if at != len(body) or sum(table[slots:]) != count:
-            raise corrupt_snapshot("a table of keys has a wrong size")
+        database = self._targets[index := body[1]]
+        columns = database.restore_keys(body, PREFIX.size, self._unpackers)
+        kinds = columns.kinds
         self.data_bytes += len(body)
-        self._resident_bytes += len(body) + count * (KEY_BYTES + ACCOUNTING_BYTES)
-        if kinds:
-            pairs = zip(kinds, values, strict=True)
-            values = [_AWAITED if kind == COLD_TYPE else BY_NUMBER[kind].unpack(raw) for kind, raw in pairs]
-            self._awaited += kinds.count(COLD_TYPE)
-        self._restore(index, table, kinds, keys, values, value_lengths)
+        self._resident_bytes += len(body) + sum(columns.counts) * (KEY_BYTES + ACCOUNTING_BYTES)
+        self._awaited += kinds.count(COLD_TYPE)
+        if (
+            self._is_full
+            or database.collections is not None
+            or TIME_SERIES.number in kinds
+            or EXPIRING_HASH.number in kinds
+        ):
+            self._index_and_spill(index, kinds, *columns.keys_and_sizes(body))
 
-    def _begin_large(self, body: bytes) -> None:
+    def _begin_large(self, body: bytes, *, is_serving: bool) -> None:
         _, index, kind = LARGE.unpack_from(body)
-        self._large = _Large(index, kind, body[LARGE.size :], self.data_bytes, BY_NUMBER[kind].join())
+        joining = BY_NUMBER[kind].join() if is_serving else BY_NUMBER[kind].join_blocking()
+        self._large = _Large(index, kind, body[LARGE.size :], self.data_bytes, joining)
         next(self._large.joining)
 
     def _piece(self, body: bytes) -> None:
@@ -314,26 +292,25 @@ class _FrameLoader:
         except StopIteration as done:
             self._large, size = None, self.data_bytes - large.start
             self._resident_bytes += size
-            table = key_slot(large.key), 1
-            self._restore(large.database, table, bytes([large.kind]), [large.key], [done.value], [size])
+            self._targets[large.database].restore(large.key, done.value)
+            self._index_and_spill(large.database, bytes([large.kind]), [large.key], [size])
 
-    def _restore(
-        self, index: int, table: Sequence[int], kinds: bytes, keys: list[bytes], values: list[Any], sizes: Sequence[int]
-    ) -> None:
-        """``table`` has the slots, and then the number of keys in each."""
-        slots = len(table) // 2
+    @property
+    def _is_full(self) -> bool:
+        return self._placement is not None and self._resident_bytes > self._placement.resident_bytes
+
+    def _index_and_spill(self, index: int, kinds: bytes, keys: list[bytes], sizes: Sequence[int]) -> None:
         database = self._targets[index]
-        ends = accumulate(table[slots:], initial=0)
-        for slot, (start, stop) in zip(table[:slots], pairwise(ends), strict=True):
-            database.restore(slot, zip(keys[start:stop], values[start:stop], strict=True))
-        if TIME_SERIES.number in kinds:
-            for key, kind, value in zip(keys, kinds, values, strict=True):
-                if kind == TIME_SERIES.number:
-                    database.index_labels(key, value.settings.labels)
+        for key in compress(keys, map(EXPIRING_HASH.number.__eq__, kinds)):
+            database.index_fields(key, database.stored(key))
+        for key in compress(keys, map(TIME_SERIES.number.__eq__, kinds)):
+            if type(series := database.stored(key)) is not TIME_SERIES.value_class:
+                raise corrupt_snapshot("a key is repeated or in the wrong slot")
+            database.index_labels(key, series.settings.labels)
         self._index_documents(index, keys, database.raw)
-        if self._placement is not None and self._resident_bytes > self._placement.resident_bytes:
-            rows = zip(keys, values, sizes, strict=True)
-            packed = [pack(key, value) for key, value, size in rows if self._spills(size, self._placement)]
+        if self._placement is not None and self._is_full:
+            rows = zip(keys, sizes, strict=True)
+            packed = [pack(key, database.stored(key)) for key, size in rows if self._spills(size, self._placement)]
             self.unwritten, self._unwritten_database = list(filter(None, packed)), index
 
     def _spills(self, size: int, placement: Placement) -> bool:
@@ -368,7 +345,7 @@ class _FrameLoader:
 
         if self._placement is None:
             for key in keys:
-                database.restore(key_slot(key), ((key, unpacked(key)),))
+                database.restore(key, unpacked(key))
         else:
             self.unwritten, self._unwritten_database = list(values.values()), index
         self._index_documents(index, keys, database.raw if self._placement is None else unpacked)
@@ -410,19 +387,9 @@ class _FrameLoader:
             stored = [BY_NUMBER[value.kind].unpack(value.record) for value in values]
         database = self._targets[self._unwritten_database]
         for value, item in zip(values, stored, strict=True):
-            database.restore(key_slot(value.key), ((value.key, item),))
+            database.restore(value.key, item)
         self.unwritten = []
         return True
-
-    def _expiry(self, body: bytes) -> None:
-        _, index, count = EXPIRY.unpack_from(body)
-        at = EXPIRY.size
-        lengths = struct.unpack_from(f"<{count}I", body, at)
-        times = struct.unpack_from(f"<{count}q", body, at + 4 * count)
-        keys, at = split_by_lengths(body, lengths, at + 12 * count)
-        if at != len(body):
-            raise corrupt_snapshot("a table of expiries has a wrong size")
-        self.keyspace.databases[index].restore_expiries(zip(keys, times, strict=True))
 
     def _end_keys(self) -> None:
         """Check that the databases loaded so far are complete."""

@@ -14,13 +14,14 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from xxhash import xxh3_128, xxh3_128_digest
 
-from raftkv.store.parts import CHUNK_PARTS, compacted, corrupt_snapshot, pack_parts, unpack_parts
+from raftkv.fast import plain_parts
+from raftkv.store.parts import CHUNK_PARTS, compacted
 
 T = TypeVar("T")
 
 LARGE_BYTES: Final = 4 * 1024 * 1024
 """A value that takes more memory is large. Processing one whole takes up to eight times its size."""
-PIECE_BYTES: Final = 256 * 1024
+PIECE_BYTES: Final = plain_parts.PIECE_BYTES
 _SORTED_AT_ONCE: Final = 100_000
 _RANGES: Final = 4
 _SAMPLES: Final = 1024
@@ -31,27 +32,8 @@ Joining: TypeAlias = Generator[None, bytes, T]
 
 def pack_rows(*columns: Iterable[bytes]) -> Iterator[bytes]:
     """Yield columns of equal length as pieces of some rows each, and then an empty piece."""
-    rests = [*map(iter, columns)]
-    while (chunk := [[*islice(rest, CHUNK_PARTS)] for rest in rests])[0]:
-        yield from _pack_halves(chunk)
+    yield from plain_parts.pack_pieces(*columns)
     yield b""
-
-
-def _pack_halves(columns: list[list[bytes]]) -> Iterator[bytes]:
-    if (half := len(columns[0]) // 2) and sum(map(len, chain(*columns))) > PIECE_BYTES:
-        yield from _pack_halves([column[:half] for column in columns])
-        yield from _pack_halves([column[half:] for column in columns])
-    else:
-        yield pack_parts(chain(*columns))
-
-
-def unpack_rows(piece: bytes, width: int) -> list[list[bytes]]:
-    """Return the columns in a piece from :func:`pack_rows`."""
-    parts, _ = unpack_parts(piece)
-    rows, rest = divmod(len(parts), width)
-    if rest:
-        raise corrupt_snapshot("a piece of a large value has an incomplete row")
-    return [parts[number * rows : (number + 1) * rows] for number in range(width)]
 
 
 @dataclass(slots=True)

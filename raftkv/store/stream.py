@@ -6,7 +6,8 @@ Entries are stored in blocks. Each entry has a row in ``rows`` (its ID and end o
 ``data``, encoded as a RESP command so that :func:`raftkv.fast.parse` can decode many at once. Field names are stored
 only if they differ from those of the block's first entry. That is the form of snapshots and digests, and of the blocks
 that are being changed. The others are *sealed*: their entries take about four bytes each plus their strings, and are
-decoded when they are read. Which blocks are sealed is not part of the value.
+decoded when they are read. Which blocks are sealed is not part of the value. The pieces of a large stream keep them
+sealed.
 
 * append: add to the last block;
 * lookup: binary search over the blocks, then over the rows of one block;
@@ -24,19 +25,19 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 from operator import itemgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
-from raftkv.fast import count_rows_below, parse, seal_entries, unseal_entries
+from raftkv.fast import count_rows_below, load_entries, parse, seal_entries, store_entries, unseal_entries
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.id_rows import row_prefixes
-from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts
+from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import Joining, Part
 from raftkv.util.undo import UndoLog, merges
 
@@ -69,6 +70,8 @@ _KEY: Final = itemgetter(0)
 _END: Final = Struct(f">{_COUNTS.size}s{_HEAD.size}sQQQ")
 """The end of a stream: its counters, the header and sizes of its last block, and its number of blocks."""
 _BLOCKS: Final = Struct("<I")
+_RUN_BYTES: Final = 32 * 1024
+"""The most that the blocks in one piece take, unless there is only one."""
 _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
@@ -180,12 +183,10 @@ class Block(NamedTuple):
 
     def validate(self) -> None:
         """Raise InvariantError if the block's sizes do not match."""
-        live = self.live
-        if (
-            len(self.rows) != _HEAD.size + live * _ROW.size
-            or self._data_offset(live) != len(self.data)
-            or len(self.first) != 16
-        ):
+        first, _, rows, data = self
+        live, rest = divmod(len(rows) - _HEAD.size, _ROW.size)
+        end = live and _ROW.unpack_from(rows, -_ROW.size)[1] % _OWN_FIELDS - _HEAD.unpack_from(rows)[3]
+        if rest or end != len(data) or len(first) != 16:
             raise corrupt_snapshot("a block of a stream has a wrong size")
 
     # ------------------------------------------------------------ look-up
@@ -400,22 +401,39 @@ class Stream:
         """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
         block's.
         """
-        groups = ((name, group.pack()) for name, group in self.groups.items())
-        return pack_parts(chain.from_iterable(chain(self._rows(), groups)))
+        return pack_parts(self._parts())
+
+    def _parts(self) -> Iterator[bytes | bytearray]:
+        for row in self._rows(compact=False):
+            yield from row
+        for name, group in self.groups.items():
+            yield from (name, group.pack())
 
     def split(self) -> Iterator[bytes]:
-        """Yield the stream in pieces: its counters, each block, each group's name and pieces, and an empty one."""
-        yield from map(pack_parts, self._rows())
+        """Yield the stream in pieces: its counters, runs of blocks, each group's name and pieces, and an empty one."""
+        rows = self._rows(compact=True)
+        parts, size = [*next(rows)], _RUN_BYTES
+        for row in rows:
+            if (size := size + (added := sum(map(len, row)))) > _RUN_BYTES:
+                yield pack_parts(parts)
+                parts, size = [], added
+            parts += row
+        yield pack_parts(parts)
         for name, group in self.groups.items():
             yield pack_parts([name])
             yield from group.split()
         yield b""
 
-    def _rows(self) -> Iterator[tuple[bytes | bytearray, ...]]:
+    def _rows(self, *, compact: bool) -> Iterator[tuple[bytes | bytearray, ...]]:
+        """With ``compact``, a block may have no rows, and the form of :mod:`raftkv.fast.stored_blocks` as its data."""
         yield bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))
         fields: tuple[bytes, ...] = ()
-        for block in self.open_blocks():
-            yield block.first, b"" if block.fields == fields else pack_parts(block.fields), block.rows, block.data
+        for block in self.blocks:
+            names = b"" if block.fields == fields else pack_parts(block.fields)
+            if compact and type(block) is SealedBlock and (stored := store_entries(block)):
+                yield block.first, names, b"", stored
+            else:
+                yield block.first, names, *block.opened()[2:]
             fields = block.fields
 
     @classmethod
@@ -424,11 +442,12 @@ class Stream:
         corrupt.
         """
         head, count = islice(rest := iter(each_part(raw)), 2)
-        stream = cls()
-        for left in reversed(range(*_BLOCKS.unpack(count))):
+        stream, (left,) = cls(), _BLOCKS.unpack(count)
+        while left:
+            left -= 1
             stream._load_block(islice(rest, 4), is_last=not left)
-        for name, group in zip(rest, rest, strict=True):
-            stream.groups[name] = Group.unpack(group)
+        for name in rest:
+            stream.groups[name] = Group.unpack(next(rest, b""))
         stream._load_counts(head)
         return stream
 
@@ -437,8 +456,14 @@ class Stream:
         """Build a stream from the output of :meth:`split`."""
         head, count = each_part((yield))
         stream = cls()
-        for left in reversed(range(*_BLOCKS.unpack(count))):
-            stream._load_block(each_part((yield)), is_last=not left)
+        (left,) = _BLOCKS.unpack(count)
+        while left:
+            parts, _ = unpack_parts((yield))
+            if not 0 < len(parts) <= 4 * left:
+                raise corrupt_snapshot("a piece of a stream has a wrong number of blocks")
+            for at in range(0, len(parts), 4):
+                left -= 1
+                stream._load_block(parts[at : at + 4], is_last=not left)
         while piece := (yield):
             (name,) = each_part(piece)
             stream.groups[name] = yield from Group.join()
@@ -447,7 +472,11 @@ class Stream:
 
     def _load_block(self, parts: Iterable[bytes], *, is_last: bool) -> None:
         first, names, rows, data = parts
-        fields = tuple(each_part(names)) if names else self.blocks[-1].fields if self.blocks else ()
+        fields = tuple(unpack_parts(names)[0]) if names else self.blocks[-1].fields if self.blocks else ()
+        if not rows and len(first) == len(ID_MIN):
+            sealed = SealedBlock(first, fields, *load_entries(data))
+            self.blocks.append(sealed.opened() if is_last else sealed)
+            return
         block = Block(first, fields, bytearray(rows), bytearray(data))
         block.validate()
         self.blocks.append(block if is_last else block.sealed())

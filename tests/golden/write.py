@@ -54,6 +54,7 @@ from raftkv.eventual.operations import encode
 from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.states import STRIPE_MARK, StripeState
 from raftkv.eventual.store import Store
+from raftkv.fast import FORM
 from raftkv.history.state import History
 from raftkv.hooks.table import HookTable
 from raftkv.indexes.definitions import Definition, definitions_of
@@ -788,6 +789,17 @@ def machine_with_every_type() -> StateMachine:
     return machine
 
 
+def machine_with_long_stream(entries: int = 210) -> StateMachine:
+    machine = StateMachine()
+    rows = [f"XADD stream {1 + n // 3}-{n % 3} field{n // 150} value{n}" for n in range(entries)] + ["XDEL stream 40-1"]
+    machine.apply(10, header(STAMP_MS, V11) + encode_group(plain_group(*(row.encode().split() for row in rows))))
+    return machine
+
+
+def write_snapshot_with_stored_blocks(path: Path) -> None:
+    write_machine_snapshot(path, machine_with_long_stream(), large_bytes=0)
+
+
 def write_snapshot_in_pieces(path: Path) -> None:
     with mock.patch("raftkv.documents.pieces.PIECE_BYTES", 40):
         write_machine_snapshot(path, machine_with_every_type(), large_bytes=0)
@@ -1277,6 +1289,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     yield "snapshot-1-state-6-cluster-11", lambda path: write_machine_snapshot(path, machine_with_lineage())
     yield "snapshot-1-state-6-cluster-11-pieces", write_snapshot_in_pieces
+    if FORM == "c":  # Python only reads the compact form
+        yield "snapshot-1-state-6-cluster-11-blocks", write_snapshot_with_stored_blocks
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)

@@ -53,7 +53,7 @@ def allows_everything(*_):
 
 BUGS = (
     ("documents", Index, "update_key", indexes_only_new_documents, "document not found"),
-    ("documents", _FrameLoader, "_restore", loads_keys_without_indexing, "document not found"),
+    ("documents", _FrameLoader, "_index_and_spill", loads_keys_without_indexing, "document not found"),
     ("documents", queries, "require_complete", does_not_wait_for_the_build, "document not found"),
     ("documents", VectorSet, "put", keeps_the_first_vector, "vector not found"),
     ("users", Users, "apply", ignores_the_revision, "lost ACL change"),

@@ -32,7 +32,7 @@ def trims_samples_that_a_rule_needs(trim, series):
 
 
 BUGS = (
-    (_FrameLoader, "_restore", loads_series_without_labels, "sample not found"),
+    (_FrameLoader, "_index_and_spill", loads_series_without_labels, "sample not found"),
     (TimeSeries, "pack", forgets_rules_in_snapshots, "wrong samples"),
     (TimeSeries, "trim", trims_samples_that_a_rule_needs, "wrong samples"),
 )

@@ -6,11 +6,12 @@ import sys
 from array import array
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, compress, filterfalse, islice, starmap
+from itertools import chain, compress, filterfalse, islice
 from random import Random
 from typing import Any, ClassVar, Final
 
-from raftkv.fast import ExpiryIndex, KeyTable, MemoryAccounting, weigh_key
+from raftkv.fast import ExpiryIndex, KeyTable, MemoryAccounting, load_deadlines, load_keys, weigh_key
+from raftkv.fast.plain_key_frames import KeyColumns
 from raftkv.indexes.definitions import Collections
 from raftkv.protocol.slots import PlacedPrefixes, SlotOf
 from raftkv.store.database.context import KeyspaceContext
@@ -152,6 +153,10 @@ class Tables:
     def used_slots(self) -> Iterator[int]:
         """Return the numbers of the non-empty slots, in order."""
         return compress(range(SLOTS), self._buckets)
+
+    def used_tables(self) -> Iterator[tuple[int, KeyTable]]:
+        """Return the non-empty slots with their tables, in order."""
+        return compress(enumerate(self._buckets), self._buckets)
 
     @property
     def placed(self) -> PlacedPrefixes:
@@ -320,25 +325,25 @@ class Tables:
         return size if type(value) is bytes else size + value_type_of(value).measure_memory(value, samples)
 
     # ---------------------------------------------------------------- loading and freeing
-    def restore(self, slot: int, items: Iterable[tuple[bytes, Any]]) -> None:
-        """Add keys from a snapshot. The keys must be new and belong to ``slot``; their deadlines are restored
-        separately.
-        """
-        bucket = self._own_slot(slot)
-        if self._keyspace.may_hold(EXPIRING_HASH):
-            items = list(items)
-            for key, value in items:
-                if type(value) is ExpiringHash:
-                    self.index_fields(key, value)
-        self.size += sum(starmap(bucket.put, items))
+    def restore(self, key: bytes, value: Any) -> None:
+        """Store a value from a snapshot, without indexing it or reporting a change."""
+        self.size += self._own_slot(slot := key_slot(key)).put(key, value)
         self._dirty[slot] = 1
 
-    def restore_expiries(self, expiries: Iterable[tuple[bytes, int]]) -> None:
-        """Set the deadlines of keys loaded from a snapshot. Expired keys remain until :meth:`expire_due` removes them.
-        Raises KeyError for a key that is missing.
-        """
-        for key, at_ms in expiries:
-            self._set_deadline(key, at_ms)
+    def restore_keys(self, body: bytes, start: int, unpackers: Mapping[int, Callable[[bytes], Any]]) -> KeyColumns:
+        """Like :meth:`restore`, for a frame of keys (:func:`raftkv.fast.load_keys`). Return its columns."""
+        if not self._buckets:
+            self._allocate()
+        self.size += load_keys(body, start, self._buckets, unpackers)
+        for slot in (columns := KeyColumns.parse(body, start)).slots:
+            self._dirty[slot] = 1
+        return columns
+
+    def restore_expiries(self, body: bytes, start: int) -> None:
+        """Load a frame of deadlines. Expired keys remain until :meth:`expire_due` removes them."""
+        if not self._buckets:
+            self._allocate()
+        load_deadlines(body, start, self._buckets, self._by_deadline)
 
     def release(self, limit: int) -> int:
         """Free up to ``limit`` units of a discarded database. A unit is KEYS_PER_UNIT keys or index entries.

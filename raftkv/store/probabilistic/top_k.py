@@ -12,7 +12,8 @@ from functools import lru_cache
 from itertools import chain
 from typing import Final, NamedTuple, Self
 
-from raftkv.store.pieces import Joining, pack_rows, unpack_rows
+from raftkv.fast.plain_parts import unpack_rows
+from raftkv.store.pieces import Joining, pack_rows
 from raftkv.store.probabilistic.hashing import row_hashes
 from raftkv.store.probabilistic.pages import OFFSET_MASK, PAGE_BITS
 from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, require

@@ -20,6 +20,7 @@ from io import BytesIO
 from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from raftkv.errors import CommandError, LimitError, RaftKVError
+from raftkv.fast import ContainerBuilder, pack_container, split_container, unpack_container
 from raftkv.store.pieces import LARGE_BYTES, PIECE_BYTES, Joining, Part
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.util.undo import UndoLog, take_attributes
@@ -178,6 +179,10 @@ class ValueType(ABC, Generic[T]):
             packed.write(piece)
         return self.unpack(packed.getvalue())
 
+    def join_blocking(self) -> Joining[T]:
+        """Like :meth:`join`, for a node that is not serving. It may save time by leaving much work to the last piece."""
+        return self.join()
+
     def digest_parts(self, value: T, /) -> Iterable[Part]:
         """Return the byte strings to hash. Override this if equal values may be packed differently, or can be large."""
         return [self.pack(value)]
@@ -308,6 +313,28 @@ class ContainerType(ValueType[T]):
     def save(self, value: Any, log: UndoLog, /) -> bool:
         is_logging: bool = value.save(log)
         return is_logging
+
+    def pack(self, value: T, /) -> bytes:
+        return pack_container(value)
+
+    def unpack(self, raw: bytes, /) -> T:
+        value: T = unpack_container(self.value_class, raw)
+        return value
+
+    def split(self, value: T, /) -> Iterator[bytes]:
+        yield from split_container(value)
+        yield b""
+
+    def join(self) -> Joining[T]:
+        return self._join(ContainerBuilder(self.value_class))
+
+    def join_blocking(self) -> Joining[T]:
+        return self._join(ContainerBuilder(self.value_class, may_block=True))
+
+    def _join(self, builder: ContainerBuilder) -> Joining[Any]:
+        while piece := (yield):
+            builder.add(piece)
+        return builder.finish()
 
     def measure_memory(self, value: Any, samples: int, /) -> int:
         size: int = value.memory(samples)

@@ -8,9 +8,10 @@ from itertools import repeat
 from typing import Any, ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
+from raftkv.fast.plain_parts import unpack_rows
 from raftkv.store.expiring_hash import DEADLINE_MAX_MS, ExpiringHash
 from raftkv.store.parts import compacted, corrupt_snapshot, unpack_parts
-from raftkv.store.pieces import Joining, in_order, pack_rows, unpack_rows
+from raftkv.store.pieces import Joining, in_order, pack_rows
 from raftkv.store.rdb.encodings import PackedError, listpack
 from raftkv.store.rdb.primitives import ReadElements, Reader, length
 from raftkv.store.value_types.base import ValueIndexes, ValueType

@@ -8,8 +8,7 @@ from itertools import chain, islice, tee
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
-from raftkv.store.parts import each_part, pack_parts
-from raftkv.store.pieces import Joining, in_order, pack_rows, unpack_rows
+from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
@@ -47,22 +46,6 @@ class HashType(ContainerType[HashValue]):
             len(item) <= LISTPACK_BYTES_MAX for item in chain.from_iterable(value.items())
         )
         return b"listpack" if small else b"hashtable"
-
-    def pack(self, value: HashValue, /) -> bytes:
-        return pack_parts(chain.from_iterable(value.items()))
-
-    def unpack(self, raw: bytes, /) -> HashValue:
-        parts = iter(each_part(raw))
-        return HashValue(zip(parts, parts, strict=True))
-
-    def split(self, value: HashValue, /) -> Iterator[bytes]:
-        return pack_rows(value, value.values())
-
-    def join(self) -> Joining[HashValue]:
-        value = HashValue()
-        while piece := (yield):
-            value.update(dict(zip(*unpack_rows(piece, 2), strict=True)))
-        return value
 
     def digest_parts(self, value: HashValue, /) -> Iterable[bytes]:
         names, again = tee(in_order(value))

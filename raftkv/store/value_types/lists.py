@@ -8,8 +8,6 @@ from itertools import islice
 from typing import ClassVar, Final
 
 from raftkv.fast import ListValue
-from raftkv.store.parts import each_part, pack_parts
-from raftkv.store.pieces import Joining, pack_rows
 from raftkv.store.rdb.encodings import listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed, read_strings, write_strings
 from raftkv.store.value_types.base import ContainerType
@@ -51,21 +49,6 @@ class ListType(ContainerType[ListValue]):
 
     def encoding(self, _value: ListValue, /) -> bytes:
         return b"quicklist"
-
-    def pack(self, value: ListValue, /) -> bytes:
-        return pack_parts(value)
-
-    def unpack(self, raw: bytes, /) -> ListValue:
-        return ListValue(each_part(raw))
-
-    def split(self, value: ListValue, /) -> Iterator[bytes]:
-        return pack_rows(value)
-
-    def join(self) -> Joining[ListValue]:
-        value = ListValue()
-        while piece := (yield):
-            value.extend(each_part(piece))
-        return value
 
     def digest_parts(self, value: ListValue, /) -> Iterable[bytes]:
         return value

@@ -9,8 +9,7 @@ from typing import ClassVar, Final
 
 from raftkv.fast import IndexedSet
 from raftkv.store.listpack import integer_in
-from raftkv.store.parts import each_part, pack_parts
-from raftkv.store.pieces import Joining, in_order, pack_rows
+from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import intset, listpack
 from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
 from raftkv.store.value_types.base import ContainerType
@@ -38,21 +37,6 @@ class SetType(ContainerType[IndexedSet]):
     def encoding(self, value: IndexedSet, /) -> bytes:
         small = len(value) <= _INTSET_ENTRIES_MAX and None not in map(integer_in, value)
         return b"intset" if small else b"hashtable"
-
-    def pack(self, value: IndexedSet, /) -> bytes:
-        return pack_parts(value)
-
-    def unpack(self, raw: bytes, /) -> IndexedSet:
-        return IndexedSet(each_part(raw))
-
-    def split(self, value: IndexedSet, /) -> Iterator[bytes]:
-        return pack_rows(value)
-
-    def join(self) -> Joining[IndexedSet]:
-        value = IndexedSet()
-        while piece := (yield):
-            value.update(each_part(piece))
-        return value
 
     def digest_parts(self, value: IndexedSet, /) -> Iterable[bytes]:
         return in_order(value)

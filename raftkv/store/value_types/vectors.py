@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 from typing import ClassVar, Final, NamedTuple
 
+from raftkv.fast.plain_parts import unpack_rows
 from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, unpack_parts
-from raftkv.store.pieces import Joining, Part, joined, pack_generated, pack_rows, unpack_rows
+from raftkv.store.pieces import Joining, Part, joined, pack_generated, pack_rows
 from raftkv.store.rdb.primitives import (
     MODULE,
     MODULE_END,

@@ -12,8 +12,7 @@ from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import ZSet
-from raftkv.store.parts import compacted, each_part, little_endian, pack_parts, suffix_of
-from raftkv.store.pieces import Joining, pack_rows, unpack_rows
+from raftkv.store.parts import compacted, little_endian
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
@@ -21,7 +20,6 @@ from raftkv.store.value_types.registry import register
 
 _Member: TypeAlias = tuple[bytes, float]
 
-_SCORE: Final = struct.Struct("<d")
 _ELEMENT_BYTES: Final = 136
 _LISTPACK_ENTRIES_MAX: Final = 128
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
@@ -79,26 +77,6 @@ class SortedSetType(ContainerType[ZSet]):
     def encoding(self, value: ZSet, /) -> bytes:
         small = len(value) <= _LISTPACK_ENTRIES_MAX and all(len(item) <= LISTPACK_BYTES_MAX for item in value.scores)
         return b"listpack" if small else b"skiplist"
-
-    def pack(self, value: ZSet, /) -> bytes:
-        # Insertion order is observable, for example in DUMP.
-        scores = value.scores
-        return pack_parts(scores, struct.pack(f"<{len(scores)}d", *scores.values()))
-
-    def unpack(self, raw: bytes, /) -> ZSet:
-        scores = chain.from_iterable(struct.iter_unpack("<d", suffix_of(raw)))
-        return ZSet(zip(each_part(raw), scores, strict=True))
-
-    def split(self, value: ZSet, /) -> Iterator[bytes]:
-        return pack_rows(value.scores, map(_SCORE.pack, value.scores.values()))
-
-    def join(self) -> Joining[ZSet]:
-        value = ZSet()
-        while piece := (yield):
-            members, scores = unpack_rows(piece, 2)
-            for member, (score,) in zip(members, map(_SCORE.unpack, scores), strict=True):
-                value.add(member, score)
-        return value
 
     def digest_parts(self, value: ZSet, /) -> Iterable[bytes]:
         scores = little_endian(array("d", map(itemgetter(1), value.items())))

@@ -51,6 +51,22 @@ def test_a_damaged_record_is_refused_with_file_and_offset():
     assert path in str(caught.value)
 
 
+@pytest.mark.parametrize("read_bytes", [1, 7, 4096])
+def test_skipping_zeros_neither_cuts_a_record_nor_hides_damage(monkeypatch, read_bytes):
+    monkeypatch.setattr("persistence.recovery.READ_BYTES", read_bytes)
+    disk, options = Disk(), LogOptions(16 << 10, preallocate=False, compress_bytes_min=0)
+    with Log.open("/log", options, disk) as log:
+        for index in (1, 2):
+            log.append(index, 1, bytes(4500))
+            log.sync()
+        expected = contents(log)
+    with Log.open("/log", options, disk) as log:
+        assert contents(log) == expected
+    disk.open(segments_of(disk)[0]).pwrite([bytes(HEADER_BYTES)], DATA_START)
+    with pytest.raises(CorruptLogError, match="was durable"):
+        Log.open("/log", options, disk)
+
+
 def torn_record(salt):
     """Build a log whose torn last round holds a value with a forged record, from a client that does not know
     the salt.

@@ -12,11 +12,10 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.errors import InvariantError
 from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet
-from raftkv.store import dump as dump_module
 from raftkv.store.digest import digest_of
 from raftkv.store.dump import CHUNK_BYTES, dump
 from raftkv.store.dump_format import EXTENSIONS_VERSION
-from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.loader import load
 from raftkv.store.value_types.registry import newest_snapshot_version
 
@@ -221,23 +220,3 @@ def test_dump_in_a_forked_child_copies_few_pages():
     dirty_kib, size = map(int, output.split())
     assert size > 12 << 20
     assert dirty_kib < 8 << 10, f"{dirty_kib} KiB were copied to dump {size >> 10} KiB"
-
-
-class Undetached:
-    def __init__(self, table):
-        self.deadlines, self.detach = table.deadlines, lambda: dict(table.items())
-
-
-def test_slots_too_large_to_copy_give_the_same_dump(monkeypatch):
-    keyspace = Keyspace()
-    for number in range(200):
-        keyspace[0].set(b"{tag}string%d" % number, b"x" * number)
-    keyspace[0].store(b"{tag}list", ListValue([b"a", b"b"]))
-    keyspace[0].store(b"{tag}hash", HashValue({b"f": b"v", b"a": b""}))
-    keyspace[0].store(b"{other}hash", HashValue({b"f": b"v"}))
-    whole = b"".join(dump(keyspace))
-    monkeypatch.setattr(dump_module, "_has_cold_values", lambda _database: False)
-    monkeypatch.setattr(Database, "bucket", lambda database, slot: Undetached(database._buckets[slot]))
-    assert b"".join(dump(keyspace)) == whole
-    loaded = load([whole])
-    assert list(loaded[0].items()) == list(keyspace[0].items())

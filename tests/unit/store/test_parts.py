@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from raftkv.fast import ListValue
+from raftkv.fast import ListValue, plain_parts
 from raftkv.store import parts, pieces
 from raftkv.store.cold import value_digest
 from raftkv.store.value_types.lists import LIST
@@ -16,9 +16,9 @@ def test_chunks_change_no_byte(monkeypatch, count):
     rng = Random(count)
     items = [rng.randbytes(rng.choice((0, 1, 20, 900))) for _ in range(count)]
     packed, hashed = parts.pack_parts(items), parts.hash_parts(items)
-    monkeypatch.setattr(parts, "CHUNK_PARTS", 4)
-    monkeypatch.setattr(pieces, "CHUNK_PARTS", 4)
-    assert (parts.pack_parts(items), [*parts.each_part(packed)]) == (packed, items)
+    for module in (plain_parts, parts, pieces):
+        monkeypatch.setattr(module, "CHUNK_PARTS", 4)
+    assert (plain_parts.pack_parts(items), [*parts.each_part(packed)]) == (packed, items)
     for large_bytes in (0, 1000, pieces.LARGE_BYTES):
         monkeypatch.setattr(pieces, "LARGE_BYTES", large_bytes)
         assert (b"".join(pieces.pack_generated(lambda: items)), pieces.hash_generated(iter, items)) == (packed, hashed)

@@ -47,6 +47,13 @@ def test_every_type_is_the_same_after_loading_its_pieces():
     assert [*dump(load(split))] == [*dump(keyspace)]
 
 
+def test_a_stream_of_many_blocks_is_the_same_after_loading_its_pieces():
+    keyspace = golden.machine_with_long_stream(4000).keyspace
+    split = [*dump(keyspace, 0)]
+    assert 3 < kinds(split).count(b"M") < len(keyspace[0].get(b"stream").blocks)
+    assert [*dump(load(split))] == [*dump(keyspace)]
+
+
 def test_a_snapshot_that_lacks_any_piece_is_refused():
     split = [*frames(dump(golden.machine_with_every_type().keyspace, 0))]
     ends = [at for at in range(1, len(split)) if kinds(split[at - 1 : at + 1]) in {b"ML", b"MX"}]

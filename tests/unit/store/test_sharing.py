@@ -63,7 +63,8 @@ def deep_copy(source, target):
         items = {key: packed(value) for key, value in source.bucket(slot).items()}
         for key, (number, raw) in items.items():
             target.set(key, BY_NUMBER[number].unpack(raw))
-    target.restore_expiries(source.expiries.items())
+    for key, at_ms in source.expiries.items():
+        target._set_deadline(key, at_ms)
 
 
 class Node:
