@@ -20,7 +20,7 @@ from io import BytesIO
 from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from raftkv.errors import CommandError, LimitError, RaftKVError
-from raftkv.fast import ContainerBuilder, pack_container, split_container, unpack_container
+from raftkv.fast import ContainerBuilder, pack_container, pack_parts, split_container, unpack_container
 from raftkv.store.pieces import LARGE_BYTES, PIECE_BYTES, Joining, Part
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.util.undo import UndoLog, take_attributes
@@ -35,6 +35,7 @@ BYTES_OVERHEAD: Final = 33
 LISTPACK_BYTES_MAX: Final = 64
 """The longest element that Redis stores in a listpack by default."""
 _FLOAT_BYTES: Final = 24
+_INSERTED_MAX: Final = 512
 _SAMPLES: Final = 8
 
 
@@ -293,6 +294,11 @@ class ValueType(ABC, Generic[T]):
         return self.rdb_type, self.write_rdb(value)
 
 
+def pack_if_short(strings: list[bytes]) -> bytes | None:
+    """Pack strings, unless the copy would take more memory than their objects do."""
+    return pack_parts(strings) if sum(map(len, strings)) < BYTES_OVERHEAD * len(strings) else None
+
+
 class ContainerType(ValueType[T]):
     """The base class of the list, set, hash and sorted set types.
 
@@ -343,10 +349,18 @@ class ContainerType(ValueType[T]):
         return size
 
     def from_elements(self, elements: list[Any], /) -> T:
-        value: T = self.value_class(elements)
+        try:
+            packed = self._pack_elements(elements) if len(elements) > _INSERTED_MAX else None
+            value: T = self.value_class(elements) if packed is None else self.unpack(packed)
+        except ValueError:
+            value = self.value_class()
         if not 0 < len(value) == len(elements):
             raise PayloadError(f"the payload holds a {self.name} that is empty, or has an element twice")
         return value
+
+    def _pack_elements(self, _elements: list[Any], /) -> bytes | None:
+        """Return the packed value, if unpacking that is better than inserting each element. It builds trees in one pass."""
+        return None
 
     def estimate_memory(self, value: T, samples: int, /) -> int:
         count = len(value)

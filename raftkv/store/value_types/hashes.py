@@ -12,7 +12,7 @@ from raftkv.fast.plain_rdb import PAIRS
 from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
-from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType, pack_if_short
 from raftkv.store.value_types.registry import register
 
 _Field: TypeAlias = tuple[bytes, bytes]
@@ -59,6 +59,9 @@ class HashType(ContainerType[HashValue]):
 
     def elements(self, value: HashValue, /) -> list[_Field]:
         return list(value.items())
+
+    def _pack_elements(self, elements: list[_Field], /) -> bytes | None:
+        return pack_if_short([*chain.from_iterable(elements)])
 
     def add_commands(self, key: bytes, elements: list[_Field], /) -> list[list[bytes]]:
         return [[b"HSET", key, *chain.from_iterable(elements)]]

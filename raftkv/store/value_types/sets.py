@@ -12,7 +12,7 @@ from raftkv.store.listpack import integer_in
 from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import intset, listpack
 from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
-from raftkv.store.value_types.base import ContainerType
+from raftkv.store.value_types.base import ContainerType, pack_if_short
 from raftkv.store.value_types.registry import register
 
 _ELEMENT_BYTES: Final = 120
@@ -49,6 +49,9 @@ class SetType(ContainerType[IndexedSet]):
 
     def elements(self, value: IndexedSet, /) -> list[bytes]:
         return list(value)
+
+    def _pack_elements(self, elements: list[bytes], /) -> bytes | None:
+        return pack_if_short(elements)
 
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"SADD", key, *elements]]

@@ -16,7 +16,7 @@ from raftkv.fast.plain_rdb import SCORED
 from raftkv.store.parts import little_endian
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
-from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType, pack_if_short
 from raftkv.store.value_types.registry import register
 
 _Member: TypeAlias = tuple[bytes, float]
@@ -93,6 +93,10 @@ class SortedSetType(ContainerType[ZSet]):
 
     def elements(self, value: ZSet, /) -> list[_Member]:
         return list(value.scores.items())
+
+    def _pack_elements(self, elements: list[_Member], /) -> bytes | None:
+        members = pack_if_short([*map(itemgetter(0), elements)])
+        return members and members + little_endian(array("d", map(itemgetter(1), elements)))
 
     def add_commands(self, key: bytes, elements: list[_Member], /) -> list[list[bytes]]:
         return [[b"ZADD", key, *chain.from_iterable((_score_text(score), member) for member, score in elements)]]

@@ -235,7 +235,7 @@ def test_a_bug_in_a_merge_or_a_capture_costs_one_key(make_cluster):
 
 
 def test_a_scan_of_one_slot_goes_on_at_any_node(eventual):
-    nodes, names = clients(eventual), [f"{{tag}}{number}" for number in range(600)]
+    nodes, names = clients(eventual), ["served", *(f"{{tag}}{number}" for number in range(600))]
     for at, node in enumerate(nodes):
         node.mset(dict.fromkeys(names[at :: len(nodes)], 1))
     cluster_wait(lambda: all(node.dbsize() == len(names) for node in nodes), "all keys")

@@ -112,3 +112,16 @@ def test_lzf():
     assert alike(encodings.lzf, packed, 274) == b"abcabc" + b"c" * 264 + b"dabc"
     for _ in range(1000):
         alike(encodings.lzf, damaged(packed, rng), rng.choice([0, 3, 273, 274, 274]))
+
+
+@pytest.mark.parametrize(("code", "rest"), [(2, ()), (4, (b"v",)), (5, (-0.0,))])
+def test_a_large_container_keeps_its_order_and_refuses_a_repeated_name(code, rest):
+    def payload(names):
+        items = [item for name in names for item in (name, *rest)]
+        return with_footer(bytes([code]) + b"".join(primitives.write_strings(items, len(names))))
+
+    names = [b"%d" % number for number in Random(1).sample(range(9999), 2000)]
+    value_type = value_type_of(value := decode_payload(payload(names)))
+    inserted = value_type.value_class([(name, *rest) if rest else name for name in names])
+    assert value_type.pack(value) == value_type.pack(inserted)
+    assert outcome(restored, payload([*names, names[7]])) == "Bad data format"
