@@ -27,10 +27,19 @@
   looks for them in a slot;
 * :func:`database_parts` collects the arguments that describe a database to :func:`run` and to scripts;
 * :class:`SavepointBase` opens and commits the savepoint of a script or transaction;
+* :func:`key_frames` and :func:`deadline_frames` write the keys of a snapshot, and :func:`load_keys` and
+  :func:`load_deadlines` read them;
+* :func:`pack_container`, :func:`split_container` and :func:`pack_parts` serialize containers and lists of strings, and
+  :func:`unpack_container`, :class:`ContainerBuilder` and :func:`unpack_parts` are their inverses;
+* :func:`store_entries` and :func:`load_entries` do the same for a sealed block of a stream;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
   :func:`stream_node` encodes it as a listpack for RDB files;
+* :func:`count_bits` and :func:`combine_bits` do the work of BITCOUNT and BITOP;
+* :func:`encode_rdb_items`, :func:`decode_rdb_elements`, :func:`expand_lzf`, :func:`decode_listpack` and
+  :func:`append_stream_node` are the inner loops of RDB files and DUMP payloads;
+* :func:`read_stream_range` reads entries from the blocks of a stream, and :func:`describe_pending` from its groups;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
@@ -62,6 +71,7 @@ try:
         ClientSocket,
         ColdTotals,
         ColdValue,
+        ContainerBuilder,
         ExpiryIndex,
         HashValue,
         IndexedSet,
@@ -73,26 +83,41 @@ try:
         ZSet,
         adopt_json,
         advance_replies,
+        append_stream_node,
         apply_strings,
         capture_strings,
+        combine_bits,
+        count_bits,
         count_registers,
         count_rows_below,
         database_parts,
+        deadline_frames,
+        decode_listpack,
+        decode_rdb_elements,
         decode_scalars,
         decode_score,
         delete_keys,
         describe_commands,
+        describe_pending,
         encode_parts,
+        encode_rdb_items,
         encode_reply,
+        expand_lzf,
         find_cold,
         has_prefix,
         holds_cold_values,
         interleave,
+        key_frames,
         key_slot,
+        load_deadlines,
+        load_entries,
+        load_keys,
         measure_payload,
         members_near,
         merge_replies,
         murmur,
+        pack_container,
+        pack_parts,
         parse,
         parse_decimal,
         raise_registers,
@@ -100,6 +125,7 @@ try:
         read_frames,
         read_groups,
         read_sockets,
+        read_stream_range,
         register_of,
         release_json,
         run,
@@ -112,9 +138,13 @@ try:
         set_lazy_queue,
         sort_strings,
         split_by_shard,
+        split_container,
         split_replies,
+        store_entries,
         stream_node,
         total_length,
+        unpack_container,
+        unpack_parts,
         unseal_entries,
         use_slabs,
         weigh,
@@ -129,6 +159,7 @@ except ImportError:
         from raftkv.fast.containers.zsets import Scores, ZSet
     from raftkv.fast.containers.json_trees import adopt_json, release_json
     from raftkv.fast.containers.membership import select_members
+    from raftkv.fast.containers.packing import ContainerBuilder, pack_container, split_container, unpack_container
     from raftkv.fast.containers.registers import count_registers, raise_registers
     from raftkv.fast.containers.sorted_rows import count_rows_below
     from raftkv.fast.plain import (
@@ -158,17 +189,29 @@ except ImportError:
         write_replies,
     )
     from raftkv.fast.plain_accounting import MemoryAccounting, weigh, weigh_key
+    from raftkv.fast.plain_bitmaps import combine_bits, count_bits
     from raftkv.fast.plain_cold import ColdTotals, ColdValue, holds_cold_values
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
+    from raftkv.fast.plain_key_frames import deadline_frames, key_frames, load_deadlines, load_keys
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, members_near, parse_decimal
+    from raftkv.fast.plain_parts import pack_parts, unpack_parts
+    from raftkv.fast.plain_pending import describe_pending
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
+    from raftkv.fast.plain_rdb import (
+        append_stream_node,
+        decode_listpack,
+        decode_rdb_elements,
+        encode_rdb_items,
+        expand_lzf,
+    )
     from raftkv.fast.plain_replies import encode_parts, measure_payload
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.plain_sorting import sort_strings
-    from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
+    from raftkv.fast.sealed_blocks import read_stream_range, seal_entries, unseal_entries
+    from raftkv.fast.stored_blocks import load_entries, store_entries
 
 FORM: Final = "python" if run is plain.run else "c"
 
@@ -177,6 +220,7 @@ __all__ = [
     "ClientSocket",
     "ColdTotals",
     "ColdValue",
+    "ContainerBuilder",
     "ExpiryIndex",
     "HashValue",
     "IndexedSet",
@@ -188,26 +232,41 @@ __all__ = [
     "ZSet",
     "adopt_json",
     "advance_replies",
+    "append_stream_node",
     "apply_strings",
     "capture_strings",
+    "combine_bits",
+    "count_bits",
     "count_registers",
     "count_rows_below",
     "database_parts",
+    "deadline_frames",
+    "decode_listpack",
+    "decode_rdb_elements",
     "decode_scalars",
     "decode_score",
     "delete_keys",
     "describe_commands",
+    "describe_pending",
     "encode_parts",
+    "encode_rdb_items",
     "encode_reply",
+    "expand_lzf",
     "find_cold",
     "has_prefix",
     "holds_cold_values",
     "interleave",
+    "key_frames",
     "key_slot",
+    "load_deadlines",
+    "load_entries",
+    "load_keys",
     "measure_payload",
     "members_near",
     "merge_replies",
     "murmur",
+    "pack_container",
+    "pack_parts",
     "parse",
     "parse_decimal",
     "raise_registers",
@@ -215,6 +274,7 @@ __all__ = [
     "read_frames",
     "read_groups",
     "read_sockets",
+    "read_stream_range",
     "register_of",
     "release_json",
     "run",
@@ -227,9 +287,13 @@ __all__ = [
     "set_lazy_queue",
     "sort_strings",
     "split_by_shard",
+    "split_container",
     "split_replies",
+    "store_entries",
     "stream_node",
     "total_length",
+    "unpack_container",
+    "unpack_parts",
     "unseal_entries",
     "use_slabs",
     "weigh",

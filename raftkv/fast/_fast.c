@@ -39,6 +39,17 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("has_prefix", key_has_prefix, METH_FASTCALL),
     METHOD("find_cold", find_cold, METH_FASTCALL),
     METHOD("holds_cold_values", holds_cold_values, METH_O),
+    METHOD("pack_container", pack_container, METH_O),
+    METHOD("split_container", split_container, METH_O),
+    METHOD("unpack_container", unpack_container, METH_VARARGS),
+    METHOD("deadline_frames", deadline_frames, METH_VARARGS),
+    METHOD("key_frames", key_frames, METH_VARARGS),
+    METHOD("load_deadlines", load_deadlines, METH_VARARGS),
+    METHOD("load_keys", load_keys, METH_VARARGS),
+    METHOD("pack_parts", pack_parts, METH_O),
+    METHOD("unpack_parts", unpack_parts, METH_O),
+    METHOD("store_entries", store_entries, METH_O),
+    METHOD("load_entries", load_entries, METH_O),
     METHOD("set_lazy_queue", set_lazy_queue, METH_O),
     METHOD("use_slabs", use_slabs, METH_O),
     METHOD("key_slot", key_slot, METH_O),
@@ -47,6 +58,15 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("capture_strings", capture_strings, METH_VARARGS),
     METHOD("apply_strings", apply_strings, METH_VARARGS),
     METHOD("stream_node", stream_node, METH_O),
+    METHOD("count_bits", count_bits, METH_VARARGS),
+    METHOD("combine_bits", combine_bits, METH_VARARGS),
+    METHOD("encode_rdb_items", encode_rdb_items, METH_VARARGS),
+    METHOD("decode_rdb_elements", decode_rdb_elements, METH_VARARGS),
+    METHOD("expand_lzf", expand_lzf, METH_VARARGS),
+    METHOD("decode_listpack", decode_listpack, METH_VARARGS),
+    METHOD("append_stream_node", append_stream_node, METH_VARARGS),
+    METHOD("read_stream_range", read_stream_range, METH_VARARGS),
+    METHOD("describe_pending", describe_pending, METH_VARARGS),
     METHOD("seal_entries", seal_entries, METH_VARARGS),
     METHOD("unseal_entries", unseal_entries, METH_VARARGS),
     METHOD("read_sockets", read_sockets, METH_VARARGS),
@@ -90,10 +110,10 @@ PyMODINIT_FUNC PyInit__fast(void)
     PyTypeObject *const types[] = {
         &AcceleratorType, &ClientSocketType, &ColdTotalsType, &ColdValueType, &ExpiryIndexType, &HashValueType,
         &IndexedSetType,  &KeyTableType,     &LedgerType,     &ListValueType, &SavepointType,   &ScoresType,
-        &ZSetType,
+        &ZSetType,        &ContainerBuilderType,
     };
     PyObject *module;
-    if (!constants_init() || PyType_Ready(&GarbageType) || PyType_Ready(&KeyIteratorType))
+    if (!constants_init() || PyType_Ready(&GarbageType) || PyType_Ready(&KeyIteratorType) || PyType_Ready(&KeyFramesType) || PyType_Ready(&PiecesType))
         return NULL;
     module = PyModule_Create(&MODULE);
     for (size_t i = 0; module && i < sizeof types / sizeof types[0]; i++)

@@ -4,6 +4,10 @@ from typing import TypeVar, overload
 from raftkv.fast.containers.json_trees import adopt_json as adopt_json
 from raftkv.fast.containers.json_trees import release_json as release_json
 from raftkv.fast.containers.membership import select_members as select_members
+from raftkv.fast.containers.packing import ContainerBuilder as ContainerBuilder
+from raftkv.fast.containers.packing import pack_container as pack_container
+from raftkv.fast.containers.packing import split_container as split_container
+from raftkv.fast.containers.packing import unpack_container as unpack_container
 from raftkv.fast.containers.registers import count_registers as count_registers
 from raftkv.fast.containers.registers import raise_registers as raise_registers
 from raftkv.fast.containers.sorted_rows import count_rows_below as count_rows_below
@@ -34,29 +38,46 @@ from raftkv.fast.plain import write_replies as write_replies
 from raftkv.fast.plain_accounting import MemoryAccounting as MemoryAccounting
 from raftkv.fast.plain_accounting import weigh as weigh
 from raftkv.fast.plain_accounting import weigh_key as weigh_key
+from raftkv.fast.plain_bitmaps import combine_bits as combine_bits
+from raftkv.fast.plain_bitmaps import count_bits as count_bits
 from raftkv.fast.plain_cold import ColdTotals as ColdTotals
 from raftkv.fast.plain_cold import ColdValue as ColdValue
 from raftkv.fast.plain_cold import holds_cold_values as holds_cold_values
 from raftkv.fast.plain_expiry_index import ExpiryIndex as ExpiryIndex
 from raftkv.fast.plain_find_cold import find_cold as find_cold
+from raftkv.fast.plain_key_frames import deadline_frames as deadline_frames
+from raftkv.fast.plain_key_frames import key_frames as key_frames
+from raftkv.fast.plain_key_frames import load_deadlines as load_deadlines
+from raftkv.fast.plain_key_frames import load_keys as load_keys
 from raftkv.fast.plain_key_table import KeyTable as KeyTable
 from raftkv.fast.plain_key_table import key_slot as key_slot
 from raftkv.fast.plain_numbers import decode_score as decode_score
 from raftkv.fast.plain_numbers import interleave as interleave
 from raftkv.fast.plain_numbers import members_near as members_near
 from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
+from raftkv.fast.plain_parts import pack_parts as pack_parts
+from raftkv.fast.plain_parts import unpack_parts as unpack_parts
+from raftkv.fast.plain_pending import describe_pending as describe_pending
 from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import describe_commands as describe_commands
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
+from raftkv.fast.plain_rdb import append_stream_node as append_stream_node
+from raftkv.fast.plain_rdb import decode_listpack as decode_listpack
+from raftkv.fast.plain_rdb import decode_rdb_elements as decode_rdb_elements
+from raftkv.fast.plain_rdb import encode_rdb_items as encode_rdb_items
+from raftkv.fast.plain_rdb import expand_lzf as expand_lzf
 from raftkv.fast.plain_replies import encode_parts as encode_parts
 from raftkv.fast.plain_replies import measure_payload as measure_payload
 from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
 from raftkv.fast.plain_sorting import sort_strings as sort_strings
+from raftkv.fast.sealed_blocks import read_stream_range as read_stream_range
 from raftkv.fast.sealed_blocks import seal_entries as seal_entries
 from raftkv.fast.sealed_blocks import unseal_entries as unseal_entries
+from raftkv.fast.stored_blocks import load_entries as load_entries
+from raftkv.fast.stored_blocks import store_entries as store_entries
 from raftkv.util.undo import UndoLog
 
 _Default = TypeVar("_Default")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import takewhile
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftkv.fast import describe_pending
 from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
 from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined, pack_generated
@@ -42,6 +44,7 @@ consumer group.
 """
 UNKNOWN: Final = -1
 """The value of a group's entries-read counter when it cannot be determined."""
+_LAST: Final = b"\xff" * ID_BYTES
 _ALL_CONSUMERS: Final = object()
 
 
@@ -227,18 +230,37 @@ class Group(Journaled, unsaved=["_claim_index"]):
         """Yield the pending entries from ID ``start`` on, optionally of one consumer. The group must not change
         meanwhile.
         """
-        if consumer is None:
-            for row in self._pending.rows(start):
-                yield self._decode_row(row[:ID_BYTES], row[ID_BYTES:])
-            return
-        for entry_id in consumer.pending.rows(start):
-            found = self.find(entry_id)
-            assert found is not None  # the group's and the consumer's pending entries are changed together
-            yield found
+        for run in self.runs(start, _LAST, consumer):
+            for at in range(0, len(run), _PENDING_BYTES):
+                yield self._decode_row(run[at : at + ID_BYTES], run[at + ID_BYTES : at + _PENDING_BYTES])
+
+    def runs(self, low: bytes, high: bytes, consumer: Consumer | None = None) -> Iterator[bytes]:
+        """Yield the packed pending entries in a range of IDs, several at a time. The group must not change meanwhile."""
+        if consumer is None or len(consumer.pending) == len(self):
+            return self._pending.runs(low, high)
+        ids = takewhile(high.__ge__, consumer.pending.rows(low))
+        return (entry_id + (self._pending.get(entry_id) or b"") for entry_id in ids)
+
+    def describe(self, run: bytes, most: int, now_ms: int, idle_ms: int, count_max: int) -> list[Any]:
+        """Apply :func:`raftkv.fast.describe_pending` to one of the :meth:`runs`."""
+        return describe_pending(run, self._by_number, most, now_ms, idle_ms, count_max)
 
     def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, delivery_count: int) -> None:
         """Mark an entry as pending for ``consumer``, taking it from any previous owner."""
         self._put(entry_id, delivered_ms, delivery_count, consumer)
+
+    def deliver_new(self, ids: Sequence[bytes], consumer: Consumer, delivered_ms: int) -> None:
+        """Like :meth:`deliver`, for the first delivery of one or more sorted IDs."""
+        if self._claim_index is not None or ((edges := self.edges()) is not None and ids[0] <= edges[1]):
+            for entry_id in ids:
+                self._put(entry_id, delivered_ms, 1, consumer)
+            return
+        rest = _PENDING.pack(delivered_ms, 1, consumer.number)
+        self._pending.extend(rest.join(ids) + rest)
+        consumer.pending.extend(b"".join(ids))
+        if self._before is not None:
+            for entry_id in ids:
+                self._before.setdefault(entry_id, None)
 
     def release(self, entry_id: bytes, delivery_count: int) -> None:
         """Mark an entry as pending for no consumer. It is claimed after the entries that were released earlier."""

@@ -6,7 +6,8 @@ Entries are stored in blocks. Each entry has a row in ``rows`` (its ID and end o
 ``data``, encoded as a RESP command so that :func:`raftkv.fast.parse` can decode many at once. Field names are stored
 only if they differ from those of the block's first entry. That is the form of snapshots and digests, and of the blocks
 that are being changed. The others are *sealed*: their entries take about four bytes each plus their strings, and are
-decoded when they are read. Which blocks are sealed is not part of the value.
+decoded when they are read. Which blocks are sealed is not part of the value. The pieces of a large stream keep them
+sealed.
 
 * append: add to the last block;
 * lookup: binary search over the blocks, then over the rows of one block;
@@ -24,19 +25,30 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 from operator import itemgetter
 from struct import Struct
+from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
-from raftkv.fast import count_rows_below, parse, seal_entries, unseal_entries
+from raftkv.fast import (
+    count_rows_below,
+    load_entries,
+    parse,
+    read_stream_range,
+    seal_entries,
+    store_entries,
+    unseal_entries,
+    weigh,
+)
+from raftkv.fast.sealed_blocks import AS_ENTRIES, AS_IDS, AS_REPLIES
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.id_rows import row_prefixes
-from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts
+from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import Joining, Part
 from raftkv.util.undo import UndoLog, merges
 
@@ -69,10 +81,15 @@ _KEY: Final = itemgetter(0)
 _END: Final = Struct(f">{_COUNTS.size}s{_HEAD.size}sQQQ")
 """The end of a stream: its counters, the header and sizes of its last block, and its number of blocks."""
 _BLOCKS: Final = Struct("<I")
+_RUN_BYTES: Final = 32 * 1024
+"""The most that the blocks in one piece take, unless there is only one."""
 _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
 """The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
+_OPEN_OBJECTS_BYTES: Final = 272
+_SEALED_OBJECTS_BYTES: Final = 216
+"""The Python objects of a block without its entries. Asking them for their sizes would take most of MEMORY USAGE's time."""
 
 
 def id_of(ms: int, sequence: int) -> Id:
@@ -126,9 +143,9 @@ class Block(NamedTuple):
     def readable(self) -> Block:
         return self
 
-    def objects(self) -> tuple[object, ...]:
-        """Return the Python objects that make up the block, except for its field names."""
-        return self, self.first, self.rows, self.data
+    def measure(self) -> int:
+        """Return the bytes that the block uses in this process, without its field names."""
+        return _OPEN_OBJECTS_BYTES + self.rows.__alloc__() + self.data.__alloc__()
 
     @property
     def size(self) -> int:
@@ -180,12 +197,10 @@ class Block(NamedTuple):
 
     def validate(self) -> None:
         """Raise InvariantError if the block's sizes do not match."""
-        live = self.live
-        if (
-            len(self.rows) != _HEAD.size + live * _ROW.size
-            or self._data_offset(live) != len(self.data)
-            or len(self.first) != 16
-        ):
+        first, _, rows, data = self
+        live, rest = divmod(len(rows) - _HEAD.size, _ROW.size)
+        end = live and _ROW.unpack_from(rows, -_ROW.size)[1] % _OWN_FIELDS - _HEAD.unpack_from(rows)[3]
+        if rest or end != len(data) or len(first) != 16:
             raise corrupt_snapshot("a block of a stream has a wrong size")
 
     # ------------------------------------------------------------ look-up
@@ -290,8 +305,8 @@ class SealedBlock(NamedTuple):
         """Like :meth:`opened`, but the result is shared and must not be changed."""
         return _last_opened(self)
 
-    def objects(self) -> tuple[object, ...]:
-        return self, self.first, self.size, self.entries
+    def measure(self) -> int:
+        return _SEALED_OBJECTS_BYTES + len(self.entries)
 
     @property
     def oldest(self) -> Id:
@@ -375,11 +390,16 @@ class Stream:
         """Yield each block for reading, without keeping it open."""
         return (block.opened() for block in self.blocks)
 
-    def containers(self) -> list[object]:
-        """Return the top-level Python objects that hold the stream's data, such as its list of blocks, for memory
-        measurement. The blocks and consumer groups inside them are not included.
-        """
-        return [self, self.blocks, self._counts, self.groups]
+    def measure(self, samples: int) -> int:
+        """Return the bytes that the stream uses in this process, extrapolated from ``samples`` blocks (0 for all)."""
+        blocks = self.blocks[:: len(self.blocks) // samples + 1] if samples else self.blocks
+        size, fields = 0, None
+        for block in blocks:
+            size += block.measure()
+            if block.fields is not fields:  # neighbours may share them
+                size += getsizeof(fields := block.fields) + weigh(fields)
+        size = size and size * len(self.blocks) // len(blocks) + 8 * len(self.blocks)
+        return _STREAM_BYTES + size + sum(map(Group.memory, self.groups.values()))
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
@@ -400,22 +420,39 @@ class Stream:
         """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
         block's.
         """
-        groups = ((name, group.pack()) for name, group in self.groups.items())
-        return pack_parts(chain.from_iterable(chain(self._rows(), groups)))
+        return pack_parts(self._parts())
+
+    def _parts(self) -> Iterator[bytes | bytearray]:
+        for row in self._rows(compact=False):
+            yield from row
+        for name, group in self.groups.items():
+            yield from (name, group.pack())
 
     def split(self) -> Iterator[bytes]:
-        """Yield the stream in pieces: its counters, each block, each group's name and pieces, and an empty one."""
-        yield from map(pack_parts, self._rows())
+        """Yield the stream in pieces: its counters, runs of blocks, each group's name and pieces, and an empty one."""
+        rows = self._rows(compact=True)
+        parts, size = [*next(rows)], _RUN_BYTES
+        for row in rows:
+            if (size := size + (added := sum(map(len, row)))) > _RUN_BYTES:
+                yield pack_parts(parts)
+                parts, size = [], added
+            parts += row
+        yield pack_parts(parts)
         for name, group in self.groups.items():
             yield pack_parts([name])
             yield from group.split()
         yield b""
 
-    def _rows(self) -> Iterator[tuple[bytes | bytearray, ...]]:
+    def _rows(self, *, compact: bool) -> Iterator[tuple[bytes | bytearray, ...]]:
+        """With ``compact``, a block may have no rows, and the form of :mod:`raftkv.fast.stored_blocks` as its data."""
         yield bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))
         fields: tuple[bytes, ...] = ()
-        for block in self.open_blocks():
-            yield block.first, b"" if block.fields == fields else pack_parts(block.fields), block.rows, block.data
+        for block in self.blocks:
+            names = b"" if block.fields == fields else pack_parts(block.fields)
+            if compact and type(block) is SealedBlock and (stored := store_entries(block)):
+                yield block.first, names, b"", stored
+            else:
+                yield block.first, names, *block.opened()[2:]
             fields = block.fields
 
     @classmethod
@@ -424,11 +461,12 @@ class Stream:
         corrupt.
         """
         head, count = islice(rest := iter(each_part(raw)), 2)
-        stream = cls()
-        for left in reversed(range(*_BLOCKS.unpack(count))):
+        stream, (left,) = cls(), _BLOCKS.unpack(count)
+        while left:
+            left -= 1
             stream._load_block(islice(rest, 4), is_last=not left)
-        for name, group in zip(rest, rest, strict=True):
-            stream.groups[name] = Group.unpack(group)
+        for name in rest:
+            stream.groups[name] = Group.unpack(next(rest, b""))
         stream._load_counts(head)
         return stream
 
@@ -437,8 +475,14 @@ class Stream:
         """Build a stream from the output of :meth:`split`."""
         head, count = each_part((yield))
         stream = cls()
-        for left in reversed(range(*_BLOCKS.unpack(count))):
-            stream._load_block(each_part((yield)), is_last=not left)
+        (left,) = _BLOCKS.unpack(count)
+        while left:
+            parts, _ = unpack_parts((yield))
+            if not 0 < len(parts) <= 4 * left:
+                raise corrupt_snapshot("a piece of a stream has a wrong number of blocks")
+            for at in range(0, len(parts), 4):
+                left -= 1
+                stream._load_block(parts[at : at + 4], is_last=not left)
         while piece := (yield):
             (name,) = each_part(piece)
             stream.groups[name] = yield from Group.join()
@@ -447,7 +491,11 @@ class Stream:
 
     def _load_block(self, parts: Iterable[bytes], *, is_last: bool) -> None:
         first, names, rows, data = parts
-        fields = tuple(each_part(names)) if names else self.blocks[-1].fields if self.blocks else ()
+        fields = tuple(unpack_parts(names)[0]) if names else self.blocks[-1].fields if self.blocks else ()
+        if not rows and len(first) == len(ID_MIN):
+            sealed = SealedBlock(first, fields, *load_entries(data))
+            self.blocks.append(sealed.opened() if is_last else sealed)
+            return
         block = Block(first, fields, bytearray(rows), bytearray(data))
         block.validate()
         self.blocks.append(block if is_last else block.sealed())
@@ -746,8 +794,8 @@ class Stream:
 
     def get(self, entry_id: Id) -> list[bytes] | None:
         """Return the fields and values of an entry, or None if it does not exist."""
-        found = self._find(entry_id)
-        return None if found is None else self.blocks[found[0]].readable().entries(found[1], found[1] + 1)[0][1]
+        found = self._read(entry_id, entry_id, 1, AS_ENTRIES)
+        return found[0][1] if found else None
 
     def __contains__(self, entry_id: Id) -> bool:
         return self._find(entry_id) is not None
@@ -762,10 +810,28 @@ class Stream:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
         set.
         """
+        return self._read(low, high, count, AS_ENTRIES, reverse=reverse)
+
+    def replies_between(self, low: Id, high: Id, count: int | None, *, reverse: bool = False) -> list[Any]:
+        """Like :meth:`between`, in the form that clients get: ``[id, [field, value, ...]]``."""
+        return self._read(low, high, count, AS_REPLIES, reverse=reverse)
+
+    def ids_between(self, low: Id, high: Id, count: int | None) -> list[Id]:
+        return self._read(low, high, count, AS_IDS)
+
+    def _read(self, low: Id, high: Id, count: int | None, form: int, *, reverse: bool = False) -> list[Any]:
+        count = len(self) if count is None else count
+        if (found := read_stream_range(self.blocks, low, high, count, reverse, form)) is not None:
+            return found
+        entries = self._decode_range(low, high, count, reverse=reverse)
+        if form == AS_REPLIES:
+            return [[id_text(entry_id), pairs] for entry_id, pairs in entries]
+        return [entry_id for entry_id, _ in entries] if form == AS_IDS else entries
+
+    def _decode_range(self, low: Id, high: Id, left: int, *, reverse: bool) -> list[Entry]:
         blocks, found = self.blocks, list[Entry]()
         if low > high or not blocks:
             return found
-        left = len(self) if count is None else count
         number, step = (self._block_index(high), -1) if reverse else (self._block_index(low), 1)
         while 0 <= number < len(blocks) and left > 0:
             if blocks[number].last < low if reverse else blocks[number].first > high:

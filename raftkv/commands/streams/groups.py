@@ -36,7 +36,7 @@ from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
-from raftkv.store.consumers import UNKNOWN, Group, PendingEntry
+from raftkv.store.consumers import UNKNOWN, Consumer, Group, PendingEntry
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_text
 
 _ATTEMPTS_FACTOR: Final = 10
@@ -252,11 +252,6 @@ def xack(ctx: Context, argv: Argv) -> Reply:
     return done
 
 
-def _idle_ms(ctx: Context, entry: PendingEntry) -> int:
-    """Return the idle time that XPENDING shows, which is -1 for a released entry."""
-    return -1 if entry.consumer is None else max(ctx.now_ms - entry.delivered_ms, 0)
-
-
 def _summary(group: Group) -> Reply:
     edges = group.edges()
     if edges is None:
@@ -296,13 +291,12 @@ def xpending(ctx: Context, argv: Argv) -> Reply:
         if consumer is None:
             return []
     found: list[Reply] = []
-    for entry in group.pending(low, consumer):
-        if len(found) >= count or entry.entry_id > high:
+    count_max = counter_reply(ctx, 2**64 - 1)
+    for run in group.runs(low, high, consumer):
+        found += group.describe(run, count - len(found), ctx.now_ms, idle_ms, count_max)
+        ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
+        if len(found) >= count:
             break
-        if entry.claimable_at_ms(idle_ms) <= ctx.now_ms:
-            count_reply = counter_reply(ctx, entry.delivery_count)
-            found.append([id_text(entry.entry_id), entry.owner, _idle_ms(ctx, entry), count_reply])
-            ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
     return found
 
 
@@ -446,14 +440,14 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))
     claimed: list[Reply] = []
     deleted: list[Reply] = []
+    consumer: Consumer | None = None
     for entry, fields in seen:
         if fields is None:
             group.acknowledge(entry.entry_id)
             deleted.append(id_text(entry.entry_id))
             continue
-        group.deliver(
-            entry.entry_id, active_consumer(ctx, group, argv[3]), ctx.now_ms, entry.delivery_count + (not ids_only)
-        )
+        consumer = consumer or active_consumer(ctx, group, argv[3])
+        group.deliver(entry.entry_id, consumer, ctx.now_ms, entry.delivery_count + (not ids_only))
         claimed.append(id_text(entry.entry_id) if ids_only else [id_text(entry.entry_id), fields])
     return [id_text(next_id), claimed, deleted]
 

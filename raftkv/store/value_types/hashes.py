@@ -8,11 +8,11 @@ from itertools import chain, islice, tee
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
-from raftkv.store.parts import each_part, pack_parts
-from raftkv.store.pieces import Joining, in_order, pack_rows, unpack_rows
+from raftkv.fast.plain_rdb import PAIRS
+from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
-from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
-from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType, pack_if_short
 from raftkv.store.value_types.registry import register
 
 _Field: TypeAlias = tuple[bytes, bytes]
@@ -22,8 +22,7 @@ _LISTPACK_ENTRIES_MAX: Final = 512
 
 
 def _read(reader: Reader) -> Iterator[_Field]:
-    for _ in range(reader.length()):
-        yield reader.string(), reader.string()
+    return read_elements(reader, PAIRS, lambda: (reader.string(), reader.string()))
 
 
 class HashType(ContainerType[HashValue]):
@@ -43,26 +42,10 @@ class HashType(ContainerType[HashValue]):
     }
 
     def encoding(self, value: HashValue, /) -> bytes:
-        small = len(value) <= _LISTPACK_ENTRIES_MAX and all(
-            len(item) <= LISTPACK_BYTES_MAX for item in chain.from_iterable(value.items())
+        small = (
+            len(value) <= _LISTPACK_ENTRIES_MAX and max(map(len, [b"", *value, *value.values()])) <= LISTPACK_BYTES_MAX
         )
         return b"listpack" if small else b"hashtable"
-
-    def pack(self, value: HashValue, /) -> bytes:
-        return pack_parts(chain.from_iterable(value.items()))
-
-    def unpack(self, raw: bytes, /) -> HashValue:
-        parts = iter(each_part(raw))
-        return HashValue(zip(parts, parts, strict=True))
-
-    def split(self, value: HashValue, /) -> Iterator[bytes]:
-        return pack_rows(value, value.values())
-
-    def join(self) -> Joining[HashValue]:
-        value = HashValue()
-        while piece := (yield):
-            value.update(dict(zip(*unpack_rows(piece, 2), strict=True)))
-        return value
 
     def digest_parts(self, value: HashValue, /) -> Iterable[bytes]:
         names, again = tee(in_order(value))
@@ -76,6 +59,9 @@ class HashType(ContainerType[HashValue]):
 
     def elements(self, value: HashValue, /) -> list[_Field]:
         return list(value.items())
+
+    def _pack_elements(self, elements: list[_Field], /) -> bytes | None:
+        return pack_if_short([*chain.from_iterable(elements)])
 
     def add_commands(self, key: bytes, elements: list[_Field], /) -> list[list[bytes]]:
         return [[b"HSET", key, *chain.from_iterable(elements)]]

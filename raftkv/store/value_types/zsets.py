@@ -12,16 +12,15 @@ from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import ZSet
-from raftkv.store.parts import compacted, each_part, little_endian, pack_parts, suffix_of
-from raftkv.store.pieces import Joining, pack_rows, unpack_rows
+from raftkv.fast.plain_rdb import SCORED
+from raftkv.store.parts import little_endian
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
-from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
-from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType, pack_if_short
 from raftkv.store.value_types.registry import register
 
 _Member: TypeAlias = tuple[bytes, float]
 
-_SCORE: Final = struct.Struct("<d")
 _ELEMENT_BYTES: Final = 136
 _LISTPACK_ENTRIES_MAX: Final = 128
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
@@ -50,9 +49,11 @@ def _read_text_scores(reader: Reader) -> Iterator[_Member]:
 
 
 def _read_binary_scores(reader: Reader) -> Iterator[_Member]:
-    for _ in range(reader.length()):
+    def read_one() -> _Member:
         member, (score,) = reader.string(), struct.unpack("<d", reader.take(8))
-        yield member, _parse_score(reader, b"nan") if math.isnan(score) else score
+        return member, _parse_score(reader, b"nan") if math.isnan(score) else score
+
+    return read_elements(reader, SCORED, read_one)
 
 
 def _read_packed(unpack: Unpack, reader: Reader) -> Iterator[_Member]:
@@ -80,26 +81,6 @@ class SortedSetType(ContainerType[ZSet]):
         small = len(value) <= _LISTPACK_ENTRIES_MAX and all(len(item) <= LISTPACK_BYTES_MAX for item in value.scores)
         return b"listpack" if small else b"skiplist"
 
-    def pack(self, value: ZSet, /) -> bytes:
-        # Insertion order is observable, for example in DUMP.
-        scores = value.scores
-        return pack_parts(scores, struct.pack(f"<{len(scores)}d", *scores.values()))
-
-    def unpack(self, raw: bytes, /) -> ZSet:
-        scores = chain.from_iterable(struct.iter_unpack("<d", suffix_of(raw)))
-        return ZSet(zip(each_part(raw), scores, strict=True))
-
-    def split(self, value: ZSet, /) -> Iterator[bytes]:
-        return pack_rows(value.scores, map(_SCORE.pack, value.scores.values()))
-
-    def join(self) -> Joining[ZSet]:
-        value = ZSet()
-        while piece := (yield):
-            members, scores = unpack_rows(piece, 2)
-            for member, (score,) in zip(members, map(_SCORE.unpack, scores), strict=True):
-                value.add(member, score)
-        return value
-
     def digest_parts(self, value: ZSet, /) -> Iterable[bytes]:
         scores = little_endian(array("d", map(itemgetter(1), value.items())))
         return chain((scores,), map(itemgetter(0), value.items()))
@@ -113,6 +94,10 @@ class SortedSetType(ContainerType[ZSet]):
     def elements(self, value: ZSet, /) -> list[_Member]:
         return list(value.scores.items())
 
+    def _pack_elements(self, elements: list[_Member], /) -> bytes | None:
+        members = pack_if_short([*map(itemgetter(0), elements)])
+        return members and members + little_endian(array("d", map(itemgetter(1), elements)))
+
     def add_commands(self, key: bytes, elements: list[_Member], /) -> list[list[bytes]]:
         return [[b"ZADD", key, *chain.from_iterable((_score_text(score), member) for member, score in elements)]]
 
@@ -121,9 +106,7 @@ class SortedSetType(ContainerType[ZSet]):
         return f'"{text(member)}": {_score_text(score).decode()}'
 
     def write_rdb(self, value: ZSet, /) -> Iterator[bytes]:
-        rows = ((length(len(member)), member, struct.pack("<d", score)) for member, score in value.scores.items())
-        yield length(len(value))
-        yield from compacted(chain.from_iterable(rows))
+        return write_strings(chain.from_iterable(value.scores.items()), len(value))
 
 
 ZSET: Final = register(SortedSetType())

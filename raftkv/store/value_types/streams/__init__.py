@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
-from raftkv.fast import weigh
-from raftkv.fast.plain_accounting import measure_objects
 from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part
@@ -101,20 +99,14 @@ class StreamType(ValueType[Stream]):
         return value.memory()
 
     def measure_memory(self, value: Stream, samples: int, /) -> int:
-        blocks = (
-            value.blocks[:: len(value.blocks) // min(samples, _SAMPLED_BLOCKS_MAX) + 1] if samples else value.blocks
-        )
-        fields = {id(block.fields): block.fields for block in blocks}.values()  # neighbours may share them
-        parts = [part for block in blocks for part in block.objects()]
-        groups = sum([group.memory() for group in value.groups.values()])
-        sampled = measure_objects((*parts, *fields)) + sum(map(weigh, fields))
-        return measure_objects(value.containers()) + sampled * len(value.blocks) // max(len(blocks), 1) + groups
+        return value.measure(min(samples, _SAMPLED_BLOCKS_MAX))
 
     def elements(self, value: Stream, /) -> list[KeylessCommand]:
         return list(stream_commands(value))
 
-    def from_elements(self, elements: list[KeylessCommand], /) -> Replay:
-        return Replay(partial(_restore_commands, elements))
+    def from_elements(self, elements: list[Any], /) -> Replay:
+        base = elements[0] if isinstance(elements[0], Stream) else None
+        return Replay(partial(_restore_commands, elements[len(base or ()) :]), base)
 
     def add_commands(self, key: bytes, elements: list[KeylessCommand], /) -> list[list[bytes]]:
         return [with_key(within_limits(step), key) for step in elements]
