@@ -35,6 +35,8 @@ TESTS = [
     "tests/unit/store/test_keyspace.py",
     "tests/unit/store/test_lazy_free.py",
     "tests/unit/store/test_sealed_blocks.py",
+    # It counts dirty pages, and the sanitizer takes new ones for every allocation.
+    "--deselect=tests/unit/store/test_sealed_blocks.py::test_a_forked_child_reads_a_stream_without_copying_its_pages",
     "tests/unit/store/test_sharing.py",
     "tests/unit/store/test_spilling.py",
     "tests/unit/machine/test_cold_keys.py",

@@ -41,6 +41,8 @@ _FREQ_MAX: Final = 255
 def dump(ctx: Context, argv: Argv) -> Reply:
     if (value := ctx.db.get(argv[1])) is None:
         return None
+    if ctx.give_way is not None and type(value) is not bytes:
+        ctx.expect(ctx.db.weigh(argv[1], value, 1))
     if ctx.db.has_expired_fields(argv[1]):  # it is copied without them
         ctx.require_memory(total_bytes(b"", value))
     return writer.payload(ctx.db.without_expired_fields(value), ctx.require_memory)

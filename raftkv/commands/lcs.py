@@ -202,6 +202,7 @@ def lcs(ctx: Context, argv: Argv) -> Reply:
     if (len(a) + 1) * (len(b) + 1) * _CELL_BYTES > STRING_BYTES_MAX:
         msg = "Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"
         raise CommandError(msg)
+    ctx.expect(len(a) * len(b) // 30 + 30 * (len(a) + len(b)) * (not options.length_only))
     if options.length_only:
         short, long = sorted((a, b), key=len)
         return _length_before(_rows(short, long)[-1], len(long))

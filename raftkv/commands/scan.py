@@ -49,10 +49,11 @@ def _whole_database_cost(run: ExecutedCommand) -> int:
 )
 def keys(ctx: Context, argv: Argv) -> Reply:
     pattern = argv[1]
-    if pattern == b"*":
-        return list(ctx.db.keys())
     if is_literal(pattern):
         return [pattern] if pattern in ctx.db else []
+    ctx.expect(60 * ctx.db.size)
+    if pattern == b"*":
+        return list(ctx.db.keys())
     matches, names = compile_glob(pattern), ctx.db.keys()
     if prefix := literal_prefix(pattern):  # this test runs in C, and usually leaves few keys
         names, tested = tee(names)
@@ -107,6 +108,7 @@ def scan(ctx: Context, argv: Argv) -> Reply:
     db = ctx.db
     if not db.size:
         return [b"0", []]
+    ctx.expect(60 * min(count, db.size))
     cursor, found = _walk_slots(ctx, cursor, count)
     if match is not None:
         found = list(filter(match, found))

@@ -52,6 +52,13 @@ def entries_bytes(stream: Stream, low: Id, high: Id, count: int | None) -> int:
     return min(entries, most) * (2 * PAIR_BYTES + fields * ELEMENT_BYTES)
 
 
+def require_reply(ctx: Context, size: int) -> None:
+    """Call this before a read builds a reply of ``size`` bytes, as :func:`entries_bytes` counts them."""
+    if size:
+        ctx.require_memory(size)
+        ctx.expect(size // 2)
+
+
 def create_stream(ctx: Context, key: bytes) -> Stream:
     """Create an empty stream at ``key`` and return it."""
     stream = Stream()
@@ -151,7 +158,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
         return []
     if count == 0:
         return NIL_ARRAY
-    ctx.require_memory(entries_bytes(stream, low, high, count))
+    require_reply(ctx, entries_bytes(stream, low, high, count))
     return stream.replies_between(low, high, count, reverse=reverse)
 
 

@@ -16,7 +16,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.streams.args import counter_reply, printable_name, subcommand_error
-from raftkv.commands.streams.entries import entries_bytes
+from raftkv.commands.streams.entries import entries_bytes, require_reply
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -93,7 +93,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     if options:
         limit = count or None
         pending = sum([min(len(group), count or len(group)) for group in stream.groups.values()])
-        ctx.require_memory(entries_bytes(stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
+        require_reply(ctx, entries_bytes(stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
         groups: list[Reply] = [_full_group(ctx, stream, name, limit) for name in sorted(stream.groups)]
         return info | {b"entries": stream.replies_between(ID_MIN, ID_MAX, limit), b"groups": groups}
     (first,) = stream.replies_between(ID_MIN, ID_MAX, 1) or (None,)

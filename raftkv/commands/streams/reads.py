@@ -18,7 +18,7 @@ from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.commands.streams.args import active_consumer, counter_reply, group_at, parse_id, seen_consumer
-from raftkv.commands.streams.entries import entries_bytes
+from raftkv.commands.streams.entries import entries_bytes, require_reply
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
@@ -265,7 +265,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     found, size = NamedPairs(), 0
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
-            ctx.require_memory(size := size + entries_bytes(stream, after, ID_MAX, options.count))
+            require_reply(ctx, size := size + entries_bytes(stream, after, ID_MAX, options.count))
             found.append((key, stream.replies_between(id_after(after) or ID_MAX, ID_MAX, options.count)))
     return found or NIL_ARRAY
 
