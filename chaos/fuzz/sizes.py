@@ -12,7 +12,7 @@ LENGTH_THRESHOLDS: Final = (64, 100, 128, 256, 512)
 a packed hash or set of integers.
 """
 ELEMENT_BYTES_MAX: Final = 254
-"""A longer string or element is an object of its own. 65 elements of this size exceed the bytes of a packed value."""
+"""A longer string or element is an object of its own. 129 elements of this size exceed the bytes of a packed value."""
 KEYS: Final = (b"string", b"list", b"set", b"hash", b"zset", b"stream")
 _LENGTHS: Final = (1, 3, *(threshold + offset for threshold in LENGTH_THRESHOLDS for offset in (-1, 0, 1)), 600)
 _WIDTHS: Final = (0, 0, 0, 8, ELEMENT_BYTES_MAX, ELEMENT_BYTES_MAX + 1)

@@ -477,7 +477,7 @@ static size_t swap_with_last(Table *table, uint8_t *row)
 static void pack_if_small(Table *table)
 {
     PyObject *type, *value, *traceback;
-    if (!table->is_indexed || table->count > REPACKED_ROWS_MAX || indexes_of(table)->entry_bytes > PACKED_BYTES_MAX / 2 || is_journaled(table))
+    if (!table->is_indexed || table->count > REPACKED_ROWS_MAX || indexes_of(table)->entry_bytes > PACKED_BYTES_MAX / 4 || is_journaled(table))
         return;
     PyErr_Fetch(&type, &value, &traceback);
     (void)convert_table(table, 0);

@@ -15,8 +15,8 @@ enum {
     PACKED_ROWS_MAX = 512, /* of a hash, or a set of integers */
     PACKED_MEMBERS_MAX = 256,
     PACKED_SCORES_MAX = 128, /* a packed sorted set is sorted again for each query by rank */
-    PACKED_BYTES_MAX = 16384,
-    REPACKED_ROWS_MAX = 64, /* a table that shrinks to this and to half of PACKED_BYTES_MAX is packed again */
+    PACKED_BYTES_MAX = 32768, /* beyond this, rows are long enough that the trees add less than two thirds */
+    REPACKED_ROWS_MAX = 64, /* a table that shrinks to this and to a quarter of PACKED_BYTES_MAX is packed again */
     ROW_BYTES_MAX = 2 * ENCODED_MAX,
     SCORE_BYTES = 8,
     TABLE_ROWS_MAX = INT32_MAX,

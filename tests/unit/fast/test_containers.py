@@ -435,3 +435,9 @@ def test_other_threads_run_during_work_on_a_large_container(work):
         thread.join()
         sys.setswitchinterval(interval)
     assert after > before
+
+
+@pytest.mark.parametrize("length", [3, 15, 16, 31, 32, 64])
+def test_a_hash_that_redis_keeps_in_a_listpack_takes_less_than_twice_its_strings(length):
+    value = compiled.HashValue((b"%0*d" % (length, number), bytes(length)) for number in range(512))
+    assert value.memory(0) < 1.7 * 512 * 2 * length
