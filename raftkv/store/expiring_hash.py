@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
-from typing import Final
+from typing import Any, Final
 
 from raftkv.fast import HashValue, ZSet
 from raftkv.fast.containers.hashes import names_at
@@ -20,21 +20,54 @@ DEADLINE_MAX_MS: Final = (1 << 46) - 1
 """The latest field deadline that Redis accepts, in the year 4199."""
 
 
+class _Deadlines(Mapping[bytes, int]):
+    """A view of the scores of a sorted set as integers."""
+
+    __slots__ = ("_order",)
+
+    def __init__(self, order: ZSet) -> None:
+        self._order = order
+
+    def __getitem__(self, name: bytes) -> int:
+        if (score := self._order.score(name)) is None:
+            raise KeyError(name)
+        return int(score)
+
+    def get(self, name: bytes, default: Any = None) -> Any:
+        return default if (score := self._order.score(name)) is None else int(score)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._order
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._order.scores)
+
+
 class ExpiringHash(Journaled):
     """The fields of a hash and their deadlines. ``len`` includes expired fields.
 
     Callers may add fields to ``fields`` and change their values. All other changes must go through the methods.
     """
 
-    __slots__ = ("_order", "deadlines", "fields")
+    __slots__ = ("_order", "fields")
 
     def __init__(self, fields: HashValue, deadlines: dict[bytes, int]) -> None:
         super().__init__()
         self.fields = fields
-        self.deadlines = deadlines
-        """The deadline of each field that has one, in ms since the epoch."""
         self._order = ZSet(deadlines)
-        """The same, ordered by (deadline, name). A score holds a deadline exactly."""
+        """The fields that have a deadline, ordered by (deadline, name). A score holds a deadline exactly."""
+
+    @property
+    def deadlines(self) -> Mapping[bytes, int]:
+        """The deadline of each field that has one, in ms since the epoch."""
+        return _Deadlines(self._order)
+
+    def memory(self, samples: int) -> int:
+        """Return the bytes of the fields and the deadlines in this process."""
+        return self.fields.memory(samples) + self._order.memory(samples)
 
     def __len__(self) -> int:
         return len(self.fields)
@@ -42,12 +75,12 @@ class ExpiringHash(Journaled):
     def copy(self) -> ExpiringHash:
         """Return an independent copy."""
         copied = ExpiringHash(self.fields.copy(), {})
-        copied.deadlines, copied._order = self.deadlines.copy(), self._order.copy()
+        copied._order = self._order.copy()
         return copied
 
     def simplified(self) -> ExpiringHash | HashValue:
         """Return this hash, or its ``fields`` if no field has a deadline."""
-        return self if self.deadlines else self.fields
+        return self if self._order else self.fields
 
     # ---------------------------------------------------------------- savepoints
     def save(self, log: UndoLog) -> bool:
@@ -65,10 +98,9 @@ class ExpiringHash(Journaled):
             else:
                 self.set_deadline([name], at_ms)
 
-    def _drop_deadline(self, name: bytes) -> None:
-        at_ms = self.deadlines.pop(name)
+    def _log_removal(self, name: bytes, at_ms: float) -> None:
         if self._before is not None:
-            self._before.setdefault(name, at_ms)
+            self._before.setdefault(name, int(at_ms))
             self._forget_if_new(name)
 
     # ---------------------------------------------------------------- expiry
@@ -87,14 +119,14 @@ class ExpiringHash(Journaled):
 
     def has_live_fields(self, now_ms: int) -> bool:
         """Return whether any field is left at ``now_ms``."""
-        return len(self.deadlines) < len(self.fields) or self.count_expired(now_ms) < len(self.fields)
+        return len(self._order) < len(self.fields) or self.count_expired(now_ms) < len(self.fields)
 
     def remove_expired(self, now_ms: int, limit: int) -> int:
         """Remove up to ``limit`` expired fields, in order of (deadline, name), and return their number."""
         count = min(self.count_expired(now_ms), limit)
-        for name, _ in self._order.pop_span(0, count):
+        for name, at_ms in self._order.pop_span(0, count):
             self.fields.pop(name)
-            self._drop_deadline(name)
+            self._log_removal(name, at_ms)
         return count
 
     def without_expired(self, now_ms: int) -> ExpiringHash | HashValue:
@@ -112,13 +144,13 @@ class ExpiringHash(Journaled):
             if self._before is not None:
                 self._before.setdefault(name, self.deadlines.get(name))
             self._order.add(name, at_ms)
-            self.deadlines[name] = at_ms
 
     def persist(self, names: Iterable[bytes]) -> None:
         """Remove the deadlines of those fields that have one."""
         for name in names:
-            if self._order.remove(name):
-                self._drop_deadline(name)
+            if (at_ms := self._order.score(name)) is not None:
+                self._order.remove(name)
+                self._log_removal(name, at_ms)
 
     def remove(self, names: Collection[bytes]) -> None:
         """Remove those fields that exist."""
@@ -133,14 +165,15 @@ class LiveFields(Mapping[bytes, bytes]):
     Whenever a result depends on a field having expired, ``observe`` is called with the deadline.
     """
 
-    __slots__ = ("_hash", "_now_ms", "_observe")
+    __slots__ = ("_deadlines", "_hash", "_now_ms", "_observe")
 
     def __init__(self, value: ExpiringHash, now_ms: int, observe: Callable[[int], None]) -> None:
         self._hash, self._now_ms, self._observe = value, now_ms, observe
+        self._deadlines = value.deadlines
 
     def __getitem__(self, name: bytes) -> bytes:
         if self._is_expired(name):
-            self._observe(self._hash.deadlines[name])
+            self._observe(self._deadlines[name])
             raise KeyError(name)
         return self._hash.fields[name]
 
@@ -169,5 +202,5 @@ class LiveFields(Mapping[bytes, bytes]):
         return filterfalse(self._is_expired, names)
 
     def _is_expired(self, name: bytes) -> bool:
-        at_ms = self._hash.deadlines.get(name)
+        at_ms = self._deadlines.get(name)
         return at_ms is not None and at_ms <= self._now_ms

@@ -22,9 +22,11 @@ from raftkv.versions import V8
 _Field: TypeAlias = tuple[bytes, bytes] | tuple[bytes, bytes, int]
 
 _FIXED_BYTES: Final = 450
-"""The memory of the containers for deadlines, and of the key's place in the database's index of field deadlines."""
+"""What having deadlines counts in replicated estimates."""
 _DEADLINE_BYTES: Final = 140
-"""The memory of one deadline: an integer, a tuple, and their shares of a dict and a list."""
+"""What one deadline counts in replicated estimates."""
+_LISTING_BYTES: Final = 250
+"""The actual memory of the object, and of the key's place in the database's index of field deadlines."""
 _TIME: Final = struct.Struct("<q")
 _TIME_BYTES: Final = _TIME.size
 _NEVER_IN_VALKEY: Final = -1
@@ -145,7 +147,7 @@ class ExpiringHashType(ValueType[ExpiringHash]):
         return HASH.estimate_memory(value.fields, samples) + _FIXED_BYTES + _DEADLINE_BYTES * len(value.deadlines)
 
     def measure_memory(self, value: ExpiringHash, samples: int, /) -> int:
-        return HASH.measure_memory(value.fields, samples) + _FIXED_BYTES + _DEADLINE_BYTES * len(value.deadlines)
+        return value.memory(samples) + _LISTING_BYTES
 
     def elements(self, value: ExpiringHash, /) -> list[_Field]:
         deadlines = value.deadlines
