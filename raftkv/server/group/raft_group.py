@@ -352,6 +352,8 @@ class RaftGroup(Component):
         if self.memory.own_limit:
             self._trimmer.check(self.memory.used, self.memory.available)
             self._entry_trimmer.check(0, self.memory.available)
+        else:  # the size of the data is unknown, so any growth may be holes
+            self._entry_trimmer.step(self._process.clock.monotonic(), 0, self.memory.resident_bytes)
 
     def _share_spare_ram(self) -> None:
         """Measure the process, and size the local tables that clients can fill outside ``maxmemory``."""

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import count
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -16,6 +17,7 @@ from raftkv.machine.modes import modes_group
 from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry, PendingGroup
 from raftkv.server.disk import open_disk
+from raftkv.server.memory import HeapTrimmer
 from raftkv.server.node import ServerNode
 from raftkv.server.process import ClientSupervisor, client_supervisor
 from raftkv.server.telemetry import Metrics, Progress, containment, logs
@@ -193,3 +195,14 @@ def test_a_limit_is_warned_of_when_it_is_set_and_not_at_other_changes():
     supervisor.apply_settings(risky)
     supervisor.apply_settings(replace(risky, timeout=1))
     assert (supervisor.clients_max, log.warning.call_count) == (500, 2)
+
+
+def test_a_node_without_maxmemory_returns_the_holes_that_requests_leave(tmp_path, peer_socket):
+    async def scenario():
+        async with running(tmp_path, peer_socket) as node:
+            released = asyncio.Event()
+            node.group._entry_trimmer = trimmer = HeapTrimmer(count(0, 2**32).__next__, released.set)
+            trimmer.check(0, 0)
+            await asyncio.wait_for(released.wait(), 30)
+
+    asyncio.run(scenario())
