@@ -44,6 +44,7 @@ from benchmarks import (
     timeseries,
     tools,
     transactions,
+    value_sizes,
     values,
     vectors,
 )
@@ -139,6 +140,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "tiering": tiering.measure,
     "timeseries": timeseries.measure,
     "transactions": transactions.measure,
+    "value-sizes": value_sizes.measure,
     "values": values.measure,
     "vectors": vectors.measure,
 }
@@ -199,7 +201,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         "--workloads",
         default="",
         metavar="WORDS",
-        help="in applications and capacity, only the workloads whose name contains one of these words",
+        help="in applications, capacity and value-sizes, only the workloads whose name contains one of these words",
     )
     parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
     parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")

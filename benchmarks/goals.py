@@ -217,6 +217,7 @@ GOALS: Final = (
     Goal("commands that grow too fast", "complexity/rows that grow faster than declared", (), 0, at_most=True),
     Goal("memory of values : Redis 8.8, mean", "values/memory : Redis 8.8, geometric mean", (), 1.2, at_most=True),
     Goal("memory of values : Redis 8.8, worst", "values/memory : Redis 8.8, worst", (), 2.0, at_most=True),
+    Goal("memory at all sizes : Redis 8.8, worst", "value-sizes/memory : Redis 8.8, worst", (), 2.0, at_most=True),
     Goal("idle snapshot, % of the data", "values/raftkv extra memory of an idle snapshot, %", (), 10.0, at_most=True),
     Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), PIPELINED_SET_TO_REDIS.wanted),
     Goal("SET 50x100 : plain Redis", "raftkv/set 50x100", ("redis/set 50x100",), 0.5),

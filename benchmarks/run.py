@@ -47,7 +47,7 @@ class Extent:
     rate: int | None = None
     """The operations per second in that part, if they should not depend on the delay."""
     words: tuple[str, ...] = ("",)
-    """The parts ``applications`` and ``capacity`` run only the workloads with one of these in their name."""
+    """The parts ``applications``, ``capacity`` and ``value-sizes`` run only what has one of these in its name."""
 
     def includes(self, workload: str) -> bool:
         return any(word.lower() in workload.lower() for word in self.words)

@@ -47,7 +47,9 @@ FLUSH_WATCHED_S: Final = 5.0
 SNAPSHOT_POLL_S: Final = 0.02
 
 
-class _OneNode(RaftKV):
+class OneNode(RaftKV):
+    """A single node that does not sync its log."""
+
     nodes = 1
     settings: Mapping[str, object] = {"fsync": "no"}
 
@@ -134,14 +136,14 @@ def _compare(run: Run) -> None:
     ratios = []
     for shape, (full_count, command) in SHAPES.items():
         count = full_count * run.extent.memory_keys // FULL.memory_keys
-        ours, theirs = (_bytes_each(kind(run.directory), count, command) for kind in (_OneNode, Redis8))
+        ours, theirs = (_bytes_each(kind(run.directory), count, command) for kind in (OneNode, Redis8))
         run.figures_of_keys(f"values/raftkv bytes per {shape}", [ours])
         run.figures_of_keys(f"values/redis8 bytes per {shape}", [theirs])
         ratios.append(ours / theirs)
     run.figures_of_keys("values/memory : Redis 8.8, geometric mean", [statistics.geometric_mean(ratios)])
     run.figures_of_keys("values/memory : Redis 8.8, worst", [max(ratios)])
     keys = run.extent.memory_keys
-    for name, kind in ("raftkv", _OneNode), ("redis8", Redis8):
+    for name, kind in ("raftkv", OneNode), ("redis8", Redis8):
         figures = _snapshot_and_flush(kind(run.directory), keys, FLUSH_WATCHED_S * keys / FULL.memory_keys)
         for figure, value in figures.items():
             run.figures_of_keys(f"values/{name} {figure}", [value])
