@@ -52,6 +52,7 @@ nav:
   - Operations:
       - operations/checklist.md
       - operations/capacity.md
+      - operations/index-cache.md
       - operations/tiering.md
       - operations/security.md
       - operations/tls.md

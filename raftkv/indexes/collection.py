@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Protocol, Self, TypeAlias
 
 from raftkv.documents.evaluator import Segments
 from raftkv.fast.containers.json_trees import shallow_size
@@ -90,6 +90,16 @@ class SortedIndex:
         self.memory += _entries_bytes(now) - _entries_bytes(old)
 
 
+class Restore(Protocol):
+    """A shortcut for a build, which takes the entries from a cache (:mod:`raftkv.store.index_cache`)."""
+
+    changed: set[bytes] | None
+    """Collects the keys that are written once it has begun."""
+
+    def advance(self, database: Any, collection: Collection) -> None:
+        """Take a short step. The last one ends the build, or removes the restore from it after a failure."""
+
+
 @dataclass(slots=True)
 class Build:
     """This node's progress in adding the existing keys to a collection (:mod:`raftkv.store.index_builds`)."""
@@ -109,6 +119,8 @@ class Build:
     examined: int = 0
     is_paused: bool = False
     """Whether this node has no memory to continue."""
+    restore: Restore | None = None
+    """What is tried before any slot is listed."""
 
 
 class Collection(ABC):
@@ -125,6 +137,8 @@ class Collection(ABC):
         self.keys = sorted_list()
         self.build: Build | None = None
         """Set while existing documents may be missing or outdated. Nothing replicated may then depend on them."""
+        self.changes = 0
+        """How many writes this node has seen, which tells when a cache is outdated."""
         self._members: dict[bytes, bytes] = {}
         """The interned keys, so that all index entries of a document share one key object."""
 

@@ -139,6 +139,9 @@ class Collections:
                 for collection in self.all:
                     if not key.startswith(collection.prefixes):
                         continue
+                    collection.changes += 1
+                    if collection.build is not None and self._leave_to_restore(collection, collection.build, key):
+                        continue
                     if self.defers:
                         collection.defer_key(key, exists=value is not None)
                     elif self._meters:
@@ -148,6 +151,17 @@ class Collections:
                     if collection.build is not None and not self.defers:
                         collection.build.deferred.pop(key, None)
                         self._defer_if_full(collection, key)
+
+    def _leave_to_restore(self, collection: Collection, build: Build, key: bytes) -> bool:
+        """Tell a restore of a changed key, and return whether that is enough. If it fails, the build lists all keys."""
+        if build.restore is None:
+            return False
+        if build.restore.changed is not None:
+            build.restore.changed.add(key)
+        if self._meters or key in collection:
+            return False
+        collection.update_key(key, None)  # it may be listed as invalid
+        return True
 
     def defer_excess(self, keys: list[bytes]) -> None:
         """Return keys that were added only to be measured to the builds that have no room for them."""
@@ -207,7 +221,7 @@ class Collections:
         collection = self._add_path(definition) if isinstance(definition, Definition) else self._add_search(definition)
         if collection is None:
             return False
-        collection.build = replace(collection.build or Build(), slots=None, keys=[], examined=0)
+        collection.build = replace(collection.build or Build(), slots=None, keys=[], examined=0, restore=None)
         self._relist()
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable
 from weakref import WeakSet
 
 from raftkv.server.runtime import Component
@@ -14,7 +15,9 @@ from raftkv.vectors import indexing
 class VectorIndexer(Component):
     """Inserts pending elements into the graphs on one thread at a time, taking a batch from each graph in turn."""
 
-    def __init__(self) -> None:
+    def __init__(self, restore: Callable[[indexing.Vectors], Awaitable[None]] | None = None) -> None:
+        """``restore`` may give vectors their first graph from a cache."""
+        self._restore = restore
         # NumPy's BLAS would start a thread per core, and wait for them in a search even when the cores are busy.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         self._task: asyncio.Task[None] | None = None
@@ -45,6 +48,8 @@ class VectorIndexer(Component):
 
     async def _index_batch(self, vectors: indexing.Vectors) -> bool:
         try:
+            if not vectors.graphs and self._restore is not None:
+                await self._restore(vectors)
             graph = indexing.next_graph(vectors)
             if graph is None:
                 return False

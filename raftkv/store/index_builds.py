@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
@@ -24,7 +24,7 @@ from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import known_type_of
 
 if TYPE_CHECKING:
-    from raftkv.indexes.collection import Collection
+    from raftkv.indexes.collection import Collection, Restore
     from raftkv.store.keyspace import Database, Keyspace
 
 SAMPLE_KEYS: Final = 256
@@ -35,6 +35,9 @@ replays.
 _BUILD_BYTES_PER_KEY: Final = 4096
 _STEP_KEYS: Final = 512
 """The size of a step during apply. It changes at most about 2 MiB of entries."""
+
+restorers: Final[list[Callable[[int, Collection], Restore | None]]] = []
+"""Asked for a cache of each newly defined collection, with its database number. A node has one while it recovers."""
 
 
 def add_index(keyspace: Keyspace, database: Database, definition: AnyDefinition) -> bool:
@@ -58,8 +61,13 @@ def _after_defining(keyspace: Keyspace, database: Database, definition: AnyDefin
     if isinstance(definition, SearchDefinition):
         needed = FULL_SEARCH_VERSION if definition.needs_version_10 else SEARCH_VERSION
         keyspace.snapshot_version = max(keyspace.snapshot_version, needed)
-    if not database.size:
-        finish_builds(database)
+    for collection in unfinished(database):
+        build = collection.build
+        assert build is not None
+        for restorer in restorers if build.slots is None else ():
+            build.restore = build.restore or restorer(keyspace.databases.index(database), collection)
+        if not database.size and build.restore is None:
+            advance_build(database, collection)
     limit_builds(keyspace)
 
 
@@ -70,6 +78,8 @@ def limit_builds(keyspace: Keyspace) -> None:
     for build, collection, number in builds:
         if build.is_paused:
             build.bytes_max = collection.memory
+            if build.restore is not None and build.restore.changed is not None:
+                build.restore = None  # it would hold memory that is not counted
         elif limits is not None and is_pending(keyspace, number, collection):
             build.bytes_max = limits.pending_bytes_max / len(builds)
         else:
@@ -95,7 +105,10 @@ def advance_build(database: Database, collection: Collection, keys_max: int = sy
     """Continue a build, if there is one, with up to ``keys_max`` keys of the database, or fewer if their documents are
     long. Cold values stay cold.
     """
-    build = collection.build
+    while (build := collection.build) is not None and build.restore is not None:
+        build.restore.advance(database, collection)
+        if keys_max < sys.maxsize:
+            return
     if build is None:
         return
     if build.slots is None:
@@ -117,7 +130,7 @@ def _update_last(database: Database, collection: Collection, queue: list[bytes],
     start = max(0, len(queue) - keys_max)
     keys = queue[start:]
     done, before = len(keys), collection.document_bytes
-    for key, value in _documents(database, collection, keys):
+    for key, value in documents(database, collection, keys):
         collection.update_key(key, value)
         if abs(collection.document_bytes - before) > keys_max * _BUILD_BYTES_PER_KEY:
             done = keys.index(key) + 1
@@ -201,7 +214,7 @@ def finish_builds(database: Database) -> None:
         advance_build(database, collection)
 
 
-def _documents(database: Database, collection: Collection, keys: Iterable[bytes]) -> Iterator[tuple[bytes, Any]]:
+def documents(database: Database, collection: Collection, keys: Iterable[bytes]) -> Iterator[tuple[bytes, Any]]:
     """Return those of ``keys`` that have a prefix of the collection, each with its document, even if that has expired,
     or with None. No other value is read.
     """
@@ -221,7 +234,7 @@ def document_bytes(database: Database, keys: list[bytes]) -> int:
     if database.collections is None:
         return 0
     for collection in unfinished(database):
-        for key, value in _documents(database, collection, keys):
+        for key, value in documents(database, collection, keys):
             collection.update_key(key, value)
     return sum([collection.document_bytes for collection in database.collections.all])
 
@@ -235,7 +248,7 @@ def estimated_bytes(database: Database) -> int:
 
 
 def _extrapolated_bytes(database: Database, scratch: Collection, sample: list[bytes]) -> int:
-    for key, value in _documents(database, scratch, sample):
+    for key, value in documents(database, scratch, sample):
         before = scratch.document_bytes
         scratch.update_key(key, value)
         if scratch.document_bytes > SAMPLE_BYTES:

@@ -273,7 +273,7 @@ class _FrameLoader:
         else:
             prefix, path = rest
             add_index(self.keyspace, database, Definition(name, prefix, path))
-        if not self._copies:  # a copy already has its keys, and a node indexes them in the background
+        if database.size and not self._copies:  # a node indexes the keys of a copy in the background
             finish_builds(database)
 
     def _keys(self, body: bytes) -> None:

@@ -1,17 +1,18 @@
 """An approximate nearest-neighbour index (HNSW, from usearch) over a vector set, or a field of a search index.
 
-A graph is a cache on one node, and is never stored or used in apply. Writes only note elements as *pending*; a search
+A graph is a cache on one node, and is never in a snapshot or used in apply. Writes only note elements as *pending*; a search
 compares those exactly, so it sees every write at once. Entries are never removed. An entry is stale if its owner no
 longer holds the very record object for which it was made.
 
 :meth:`Graph.insert` runs on a thread, where usearch releases the GIL, and everything else on the event loop. A forked
-child must not use a graph, because it may have inherited the locks in a held state.
+child must not search a graph, because it may have inherited the locks in a held state.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import islice
+from pathlib import Path
 from threading import Lock
 from typing import Any, Final
 
@@ -26,6 +27,8 @@ _LOCKED_BYTES: Final = 4096
 """The size of the records that are inserted while a search may be waiting, which takes a few milliseconds."""
 _LOCKED_ELEMENTS_MAX: Final = 16
 _BUILD_EFFORT: Final = 128
+_STALE: Final = object()
+"""The record of a loaded entry that belongs to no element."""
 
 
 class Graph:
@@ -50,9 +53,18 @@ class Graph:
         """Return the number of entries, including stale ones."""
         return self._inserted
 
+    @property
+    def batch_elements(self) -> int:
+        return max(1, min(BATCH_ELEMENTS, _BATCH_BYTES // self._space.row_bytes))
+
+    @property
+    def is_between_batches(self) -> bool:
+        """Whether the graph has entries, and no thread is changing it."""
+        return 0 < self._inserted == len(self._names)
+
     def begin_batch(self, rows_of: Callable[[Sequence[Any]], NDArray[Any]]) -> None:
         """Choose the pending elements that :meth:`insert` will add. ``rows_of`` returns the vectors of records."""
-        count = max(1, min(BATCH_ELEMENTS, _BATCH_BYTES // self._space.row_bytes))
+        count = self.batch_elements
         self._names += islice(self.pending, count)
         self._records += islice(self.pending.values(), count)
         self._batch = np.ascontiguousarray(rows_of(self._records[self._inserted :]))
@@ -94,6 +106,28 @@ class Graph:
                 if len(found) == count:
                     break
         return found
+
+    # ---------------------------------------------------------------- for raftkv.vectors.graph_cache
+    def entries(self, span: slice, current: dict[Any, Any]) -> tuple[list[Any], list[Any]]:
+        """Return the names and records of some entries. The record of a stale one is None."""
+        pairs = zip(self._names[span], self._records[span], strict=True)
+        return self._names[span], [record if current.get(name) is record else None for name, record in pairs]
+
+    def save(self, path: Path) -> None:
+        """Write the index, between batches. This takes no lock, so a forked child may call it."""
+        self._index.save(path)
+
+    def load(self, path: Path) -> None:
+        """Give an empty graph the entries of a saved index, all of them stale. The file must be intact."""
+        index = self._new_index()
+        index.load(path)
+        self._index, self._names, self._records = index, [None] * len(index), [_STALE] * len(index)
+        self._inserted = len(index)
+
+    def revive(self, position: int, name: Any) -> None:
+        """Let a loaded entry stand for the pending element that has its vector."""
+        if name in self.pending:
+            self._names[position], self._records[position] = name, self.pending.pop(name)
 
     def _new_index(self) -> Any:
         from usearch.index import Index

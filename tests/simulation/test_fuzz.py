@@ -319,8 +319,8 @@ def test_a_query_that_sees_a_partial_index_is_found(finds, monkeypatch):
 
 
 def test_an_index_build_that_skips_a_key_is_found(finds, monkeypatch):
-    fill = index_builds._documents
-    monkeypatch.setattr(index_builds, "_documents", lambda database, index, keys: fill(database, index, keys[1:]))
+    fill = index_builds.documents
+    monkeypatch.setattr(index_builds, "documents", lambda database, index, keys: fill(database, index, keys[1:]))
     finds(fuzzer("replicated"), DIFFERENCE)
 
 

@@ -28,6 +28,7 @@ from raftkv.offline.repair import examine, require_other_voter, set_aside
 from raftkv.server.disk.arithmetic import check_directory
 from raftkv.server.disk.logged_version import version_at
 from raftkv.server.disk.tier_storage import MISSING_PACKAGE, TierStorage
+from raftkv.server.index_cache import IndexCache
 from raftkv.server.memory import effective_settings, tier_limit
 from raftkv.server.telemetry import Metrics, Progress, TimedFiles, human_bytes, logs
 from raftkv.util.clock import Clock
@@ -48,6 +49,7 @@ class RecoveredDisk:
     """The disk space reserve, which may not be allocated yet."""
     tier: TierStorage
     """The disk tier, which is open if the settings or the snapshot ask for tiering."""
+    index_cache: IndexCache
 
 
 def open_disk(
@@ -59,13 +61,14 @@ def open_disk(
     RaftKVError (damage that cannot be repaired automatically), OSError, AbandonedError.
     """
     tier = TierStorage(settings)
+    cache = IndexCache(directory.path, clock.monotonic, logs.get_logger("raftkv.server"))
     try:
         _open_tier(settings, tier)
         try:
-            return _open(settings, directory, clock, metrics, progress, tier)
+            return _open(settings, directory, clock, metrics, progress, tier, cache)
         except UnsoundError as damage:
             _repair(settings, directory, damage)
-        return _open(settings, directory, clock, metrics, progress, tier)
+        return _open(settings, directory, clock, metrics, progress, tier, cache)
     except BaseException:
         tier.close()
         tier.wait_closed()
@@ -139,7 +142,13 @@ def _begin_log(directory: DataDirectory, salt: int, reserve: Reserve) -> None:
 
 
 def _open(
-    settings: Settings, directory: DataDirectory, clock: Clock, metrics: Metrics, progress: Progress, tier: TierStorage
+    settings: Settings,
+    directory: DataDirectory,
+    clock: Clock,
+    metrics: Metrics,
+    progress: Progress,
+    tier: TierStorage,
+    cache: IndexCache,
 ) -> RecoveredDisk:
     reserve = Reserve(directory.path, settings.disk_reserve_bytes, OsFiles())
     metrics.slow_syncs.bound_s = settings.disk_slow_ms / 1000
@@ -173,4 +182,4 @@ def _open(
     for name, reason in store.damaged.items():
         report.error("damaged snapshot skipped", file=name, reason=reason)
     progress.begin("replay")
-    return RecoveredDisk(log, store, machine, snapshot, reserve, tier)
+    return RecoveredDisk(log, store, machine, snapshot, reserve, tier, cache)

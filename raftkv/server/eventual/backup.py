@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
-import signal
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,6 +15,7 @@ from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.store import Store
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.client_state import completed
+from raftkv.server.runtime import run_forked
 from raftkv.server.writes import PeerCalls
 from raftkv.util import forked
 
@@ -77,7 +75,7 @@ async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapsh
                 writer.write(chunk)
             writer.commit()
 
-        status = await _run_forked(write)
+        status = await run_forked("snapshot of eventual databases for a backup", write)
         if error := forked.failure(status):
             raise error
         info = None if status else snapshots.adopt(META)
@@ -88,16 +86,3 @@ async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapsh
         raise CommandError(f"the snapshot of eventual databases failed: {error.strerror or error}; {REMEDY}") from error
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-
-
-async def _run_forked(work: Callable[[], None]) -> int:
-    """Run ``work`` in a forked child and return its exit status. Cancellation kills the child."""
-    child = forked.start("snapshot of eventual databases for a backup", work)
-    try:
-        while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- a child's exit raises no event
-            await asyncio.sleep(POLL_S)
-    except asyncio.CancelledError:
-        os.kill(child, signal.SIGKILL)
-        asyncio.get_running_loop().run_in_executor(None, os.waitpid, child, 0)
-        raise
-    return status

@@ -139,6 +139,8 @@ class RaftGroup(Component):
         self.tier.prefetcher.attach(raft.replica, raft.advance)
         raft.replica.retention.is_tiered = lambda: self.tier.enabled
         self.cursors = Cursors(settings, self.memory, clock.monotonic)
+        cache = disk.index_cache
+        cache.connect(machine, self.memory, lambda: recovery.finished, lambda: not raft.replica.core.state_invalid)
         self.readers = Readers(
             raft,
             machine,
@@ -148,7 +150,7 @@ class RaftGroup(Component):
             self._ticker.tick,
             self.tier.prefetcher,
             self._loop.call_soon,
-            self.memory.may_build,
+            cache.may_build,
             self.cursors,
             ReplyPacer(process.clients, machine, clock.monotonic, self._loop.call_later),
         )
@@ -209,7 +211,8 @@ class RaftGroup(Component):
             Periodic(partial(self._versions.step, self._ticker.tick)),
             self._ticker,
             Periodic(self.tier.step),
-            Periodic(self.readers.step),
+            cache,
+            Periodic(lambda: None if cache.awaits_recovery else self.readers.step()),
             self.cursors,
             self.link_reports,
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
@@ -218,7 +221,7 @@ class RaftGroup(Component):
             shard_links,
             self._notifications,
             self.analytics,
-            VectorIndexer(),
+            VectorIndexer(cache.restore_graph),
             self.blocking,
             self.watch_service,
             self.database_claims,
@@ -229,6 +232,7 @@ class RaftGroup(Component):
             self.archiver,
             self.eventual,  # last: its log must stay open while the others wait, because peers still send operations
         )
+        cache.load_graphs()  # this imports NumPy, which VectorIndexer has configured by now
         for component in (self.replica_service, self._components, self.tracking):
             component.attach(self.events)
         machine.applied_index = lambda: raft.replica.core.applied
