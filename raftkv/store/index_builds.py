@@ -33,6 +33,8 @@ SAMPLE_BYTES: Final = 256 * 1024
 replays.
 """
 _BUILD_BYTES_PER_KEY: Final = 4096
+_RESTORE_STEP_KEYS: Final = 64
+"""How many keys a step of a restore counts as."""
 _STEP_KEYS: Final = 512
 """The size of a step during apply. It changes at most about 2 MiB of entries."""
 
@@ -107,7 +109,8 @@ def advance_build(database: Database, collection: Collection, keys_max: int = sy
     """
     while (build := collection.build) is not None and build.restore is not None:
         build.restore.advance(database, collection)
-        if keys_max < sys.maxsize:
+        keys_max -= _RESTORE_STEP_KEYS
+        if keys_max <= 0:
             return
     if build is None:
         return
