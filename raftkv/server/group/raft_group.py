@@ -140,6 +140,8 @@ class RaftGroup(Component):
         raft.replica.retention.is_tiered = lambda: self.tier.enabled
         self.cursors = Cursors(settings, self.memory, clock.monotonic)
         self._long_reads = LongReads(machine, self.memory, self.cursors, process.metrics)
+        cache = disk.index_cache
+        cache.connect(machine, self.memory, lambda: recovery.finished, lambda: not raft.replica.core.state_invalid)
         self.readers = Readers(
             raft,
             machine,
@@ -149,7 +151,7 @@ class RaftGroup(Component):
             self._ticker.tick,
             self.tier.prefetcher,
             self._loop.call_soon,
-            self.memory.may_build,
+            cache.may_build,
             self.cursors,
             ReplyPacer(process.clients, machine, clock.monotonic, self._loop.call_later),
             self._long_reads,
@@ -212,8 +214,9 @@ class RaftGroup(Component):
             Periodic(partial(self._versions.step, self._ticker.tick)),
             self._ticker,
             Periodic(self.tier.step),
-            Periodic(self.readers.step),
             self._long_reads,
+            cache,
+            Periodic(lambda: None if cache.awaits_recovery else self.readers.step()),
             self.cursors,
             self.link_reports,
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
@@ -222,7 +225,7 @@ class RaftGroup(Component):
             shard_links,
             self._notifications,
             self.analytics,
-            VectorIndexer(),
+            VectorIndexer(cache.restore_graph),
             self.blocking,
             self.watch_service,
             self.database_claims,
@@ -233,6 +236,7 @@ class RaftGroup(Component):
             self.archiver,
             self.eventual,  # last: its log must stay open while the others wait, because peers still send operations
         )
+        cache.load_graphs()  # this imports NumPy, which VectorIndexer has configured by now
         for component in (self.replica_service, self._components, self.tracking):
             component.attach(self.events)
         machine.applied_index = lambda: raft.replica.core.applied
@@ -356,6 +360,8 @@ class RaftGroup(Component):
         if self.memory.own_limit:
             self._trimmer.check(self.memory.used, self.memory.available)
             self._entry_trimmer.check(0, self.memory.available)
+        else:  # the size of the data is unknown, so any growth may be holes
+            self._entry_trimmer.step(self._process.clock.monotonic(), 0, self.memory.resident_bytes)
 
     def _share_spare_ram(self) -> None:
         """Measure the process, and size the local tables that clients can fill outside ``maxmemory``."""
