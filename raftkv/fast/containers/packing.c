@@ -88,9 +88,11 @@ int append_packed(Buffer *buffer, PyObject *container)
     return 1;
 }
 
-PyObject *pack_container(PyObject *Py_UNUSED(module), PyObject *container)
+PyObject *pack_container(PyObject *module, PyObject *container)
 {
     Buffer buffer = {0};
+    if (is_list(container) && Py_TYPE(container)->tp_iter != ListValueType.tp_iter)
+        return pack_parts(module, container); /* a subclass has the elements that its digest sees */
     if (check_container(container) && append_packed(&buffer, container))
         return join_buffers(&buffer, 1);
     Py_XDECREF(buffer.bytes);
