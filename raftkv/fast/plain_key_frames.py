@@ -35,14 +35,14 @@ def key_frames(
     ``pack_other(key, value)`` returns the number of the value's type and its packed form, or None if it is large. It is
     not called for strings of up to ``large_bytes``, and in C not for such containers either.
     """
-    rows, size = list[tuple[int, bytes, int, bytes]](), 0
+    rows, size = list[Any](), 0  # flat, since a forked child pays for each page that it allocates in
     for slot, table in tables:
         for key, value in table.detach().items():
             packed = (0, value) if type(value) is bytes and len(value) <= large_bytes else pack_other(key, value)
             if packed:
-                rows.append((slot, key, packed[0], packed[1]))
+                rows += slot, key, packed[0], packed[1]
                 size += len(key) + len(packed[1])
-            if rows and (not packed or size >= FRAME_BYTES or len(rows) == FRAME_KEYS):
+            if rows and (not packed or size >= FRAME_BYTES or len(rows) == 4 * FRAME_KEYS):
                 yield _keys_body(prefix, rows)
                 rows, size = [], 0
             if not packed:
@@ -51,8 +51,8 @@ def key_frames(
         yield _keys_body(prefix, rows)
 
 
-def _keys_body(prefix: bytes, rows: list[tuple[int, bytes, int, bytes]]) -> bytes:
-    slots, keys, kinds, values = zip(*rows, strict=True)
+def _keys_body(prefix: bytes, rows: list[Any]) -> bytes:
+    slots, keys, kinds, values = (rows[column::4] for column in range(4))
     counts, has_kinds = Counter(slots), any(kinds)
     return b"".join(
         (
@@ -61,7 +61,7 @@ def _keys_body(prefix: bytes, rows: list[tuple[int, bytes, int, bytes]]) -> byte
             struct.pack(f"<{len(counts)}H{len(counts)}I", *counts, *counts.values()),
             bytes(kinds) if has_kinds else b"",
             struct.pack(f"<{len(keys)}I{len(keys)}Q", *map(len, keys), *map(len, values)),
-            *keys,
+            b"".join(keys),
             *values,
         )
     )

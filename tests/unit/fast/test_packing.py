@@ -220,7 +220,7 @@ def despite_failures(hooks, function, make_args):
     raise AssertionError
 
 
-@pytest.mark.parametrize(("style", "size"), [("long", 20), ("integers", 20), ("long", 520)])
+@pytest.mark.parametrize(("style", "size"), [("long", 20), ("integers", 20), ("long", 130), ("integers", 520)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_containers_survive_failed_allocations(kind, style, size, allocation_hooks):
     value, call = getattr(compiled, kind)(items_of(kind, style, size)), partial(despite_failures, allocation_hooks)
