@@ -40,6 +40,7 @@ from benchmarks import (
     rounds,
     scaling,
     shards,
+    stalls,
     table,
     tiering,
     timeseries,
@@ -136,6 +137,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "branches": branches.measure,
     "commands": commands.measure,
     "complexity": complexity.measure,
+    "stalls": stalls.measure,
     "costs": costs.measure,
     "large-database": large_database.measure,
     "shards": shards.measure,
@@ -147,7 +149,17 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "vectors": vectors.measure,
 }
 """Parts that are measured once, after the rounds."""
-DEFAULT_PARTS: Final = ("table", "scaling", "latency", "values", "recovery", "commands", "applications", "capacity")
+DEFAULT_PARTS: Final = (
+    "table",
+    "scaling",
+    "latency",
+    "values",
+    "recovery",
+    "commands",
+    "stalls",
+    "applications",
+    "capacity",
+)
 PARTS: Final = ("table", "scaling", "latency", *rounds.CASES, *SINGLE)
 
 

@@ -221,6 +221,7 @@ LATENCY_GOALS: Final = (
 
 GOALS: Final = (
     Goal("commands that grow too fast", "complexity/rows that grow faster than declared", (), 0, at_most=True),
+    Goal("commands that stall other clients", "stalls/rows with too long a wait", (), 0, at_most=True),
     Goal("memory of values : Redis 8.8, mean", "values/memory : Redis 8.8, geometric mean", (), 1.2, at_most=True),
     Goal("memory of values : Redis 8.8, worst", "values/memory : Redis 8.8, worst", (), 2.0, at_most=True),
     Goal("memory at all sizes : Redis 8.8, worst", "value-sizes/memory : Redis 8.8, worst", (), 2.0, at_most=True),

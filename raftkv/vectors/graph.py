@@ -4,12 +4,13 @@ A graph is a cache on one node, and is never in a snapshot or used in apply. Wri
 compares those exactly, so it sees every write at once. Entries are never removed. An entry is stale if its owner no
 longer holds the very record object for which it was made.
 
-:meth:`Graph.insert` runs on a thread, where usearch releases the GIL, and everything else on the event loop. A forked
-child must not search a graph, because it may have inherited the locks in a held state.
+:meth:`Graph.insert` runs on a thread, where usearch releases the GIL, and everything else on the event loop. A fork
+waits for that thread's current step, so that the child can search.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
@@ -29,6 +30,23 @@ _LOCKED_ELEMENTS_MAX: Final = 16
 _BUILD_EFFORT: Final = 128
 _STALE: Final = object()
 """The record of a loaded entry that belongs to no element."""
+_inserting: Final = Lock()
+_fork_turnstile: Final = Lock()
+
+
+def _take_turn() -> None:
+    """Exclude forks and steps of insertion until ``_inserting`` is released."""
+    with _fork_turnstile:
+        _inserting.acquire()
+
+
+def _unlock_in_child() -> None:
+    for lock in (_inserting, _fork_turnstile):  # the thread may have been waiting in the turnstile
+        if lock.locked():
+            lock.release()
+
+
+os.register_at_fork(before=_take_turn, after_in_parent=_inserting.release, after_in_child=_unlock_in_child)
 
 
 class Graph:
@@ -77,12 +95,14 @@ class Graph:
         keys = np.arange(self._inserted, len(self._records), dtype=np.uint64)
         step = max(1, min(_LOCKED_ELEMENTS_MAX, _LOCKED_BYTES // self._space.row_bytes))
         for start in range(0, len(rows), step):
+            _take_turn()
             with self._turnstile:
                 self._lock.acquire()
             try:
                 self._index.add(keys[start : start + step], rows[start : start + step], threads=1)
             finally:
                 self._lock.release()
+                _inserting.release()
 
     def end_batch(self) -> None:
         """Mark the elements of the current batch as indexed, unless they have changed since it began."""

@@ -6,7 +6,7 @@ approximate search takes its candidates from the set's graph, and then scores th
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final, TypeAlias
@@ -41,12 +41,15 @@ class Query:
     condition: Filter | None = None
     tested_max: int | None = None
     """The number of nearest elements to test with the filter, or None for as many as it takes."""
+    before_scan: Callable[[], None] = lambda: None
+    """Called before all elements are compared."""
     ranked: int = 0
     """An output: the number of elements that the search has sorted."""
 
 
 def exact(vectors: VectorSet, query: Query) -> list[Match]:
     """Return the nearest matching elements, nearest first."""
+    query.before_scan()
     distances = records.distances(vectors.layout, query.record, list(vectors.records.values()))
     return _select(vectors, query, list(vectors.records), distances, query.distance_max)[0]
 

@@ -65,11 +65,14 @@ def _parse_options(args: Argv, query: Query) -> set[bytes]:
     return flags
 
 
+def _scan_steps(vectors: VectorSet) -> int:
+    return len(vectors) * (_ELEMENT_STEPS + vectors.layout.record_bytes // _RECORD_BYTES_PER_STEP)
+
+
 def _steps(vectors: VectorSet, query: Query) -> int:
     """Return what an exact search costs a script."""
-    scan = len(vectors) * (_ELEMENT_STEPS + vectors.layout.record_bytes // _RECORD_BYTES_PER_STEP)
     work = 0 if query.condition is None else query.condition.work
-    return scan + _RANKING_STEPS * query.ranked + _FILTER_WORK_STEPS * work
+    return _scan_steps(vectors) + _RANKING_STEPS * query.ranked + _FILTER_WORK_STEPS * work
 
 
 def _reply(vectors: VectorSet, matches: list[Match], flags: set[bytes]) -> Reply:
@@ -103,7 +106,7 @@ def vsim(ctx: Context, argv: Argv) -> Reply:
     if vectors is None:
         return []
     record, at = _parse_target(vectors, argv)
-    query = search.Query(record)
+    query = search.Query(record, before_scan=lambda: ctx.expect(_scan_steps(vectors)))
     flags = _parse_options(argv[at:], query)
     # Graphs differ between nodes, so a reply that is computed in apply must not depend on one.
     find = search.approximate if ctx.keyspace.local and b"TRUTH" not in flags else search.exact

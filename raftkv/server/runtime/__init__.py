@@ -1,7 +1,6 @@
 """How a node runs its components: their lifecycle, the events of a Raft group, and the routing of peer messages."""
 
-from raftkv.server.runtime.child import ChildOutput
-from raftkv.server.runtime.children import run_forked
+from raftkv.server.runtime.child import ChildOutput, run_forked
 from raftkv.server.runtime.component import Component, ComponentSet, Periodic
 from raftkv.server.runtime.events import Event, GroupEvents
 from raftkv.server.runtime.housekeeper import Housekeeper

@@ -1,4 +1,4 @@
-"""Receives the output of a forked child, which sees the state at the time of the fork.
+"""Awaits the output or the end of a forked child, which sees the state at the time of the fork.
 
 The child writes only as fast as the parent reads, so neither holds more than a chunk.
 """
@@ -15,6 +15,7 @@ from typing import Final, NoReturn, Self
 from raftkv.util import forked
 
 _POLL_S: Final = 0.001
+_WAIT_S: Final = 0.02
 _REAP_S: Final = 0.1
 
 
@@ -86,3 +87,16 @@ class ChildOutput:
         if not self._has_exited():
             os.kill(self._child, signal.SIGKILL)
             asyncio.get_running_loop().call_later(_REAP_S, self.kill)
+
+
+async def run_forked(what: str, work: Callable[[], object]) -> int:
+    """Run ``work`` in a forked child and return its exit status. Cancellation kills the child."""
+    child = forked.start(what, work)
+    try:
+        while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- a child's exit raises no event
+            await asyncio.sleep(_WAIT_S)
+    except asyncio.CancelledError:
+        os.kill(child, signal.SIGKILL)
+        asyncio.get_running_loop().run_in_executor(None, os.waitpid, child, 0)
+        raise
+    return status

@@ -86,7 +86,7 @@ def test_the_document_has_its_documented_size():
     [
         (
             "",
-            {"table", "scaling", "latency", "values", "recovery", "commands", "applications", "capacity"},
+            {"table", "scaling", "latency", "values", "recovery", "commands", "stalls", "applications", "capacity"},
             set(table.ROWS),
         ),
         ("--all", set(compare.PARTS), set(table.ROWS)),
