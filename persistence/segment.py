@@ -167,9 +167,10 @@ def find_proof_of_damage(content: bytes | mmap, marker: int, end: int) -> Record
 def marker_offsets(content: bytes | mmap, marker: int, start: int, stop: int | None = None) -> list[int]:
     """Return the offsets from ``start`` up to ``stop`` where ``marker``, the four bytes that start each record, occurs."""
     pattern = marker.to_bytes(4, "little")
-    offsets, end = [], len(content) if stop is None else stop + len(pattern)
-    offset = content.find(pattern, start, end)
+    # A copy, because mmap.find reads one byte too far in early releases of Python 3.11, which can end the process.
+    offsets, rest = [], content[start : None if stop is None else stop + len(pattern)]
+    offset = rest.find(pattern)
     while offset >= 0:
-        offsets.append(offset)
-        offset = content.find(pattern, offset + 1, end)
+        offsets.append(start + offset)
+        offset = rest.find(pattern, offset + 1)
     return offsets

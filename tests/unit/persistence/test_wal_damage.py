@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import mmap
 import os
+import sys
 from dataclasses import replace
 
 import pytest
@@ -15,7 +17,15 @@ from chaos.disk import SURVIVALS, Disk, PowerCut
 from persistence.errors import CorruptLogError
 from persistence.records import ENTRY, FLAG_LZ4, HEADER_BYTES, body_of, decode_at, encode_header
 from persistence.recovery import LoadedSegment
-from persistence.segment import DATA_START, decode_segment_header, marker_of, segment_name, segment_number, walk
+from persistence.segment import (
+    DATA_START,
+    decode_segment_header,
+    marker_of,
+    marker_offsets,
+    segment_name,
+    segment_number,
+    walk,
+)
 from persistence.wal import Log, LogOptions
 from tests.unit.examples import examples
 from tests.unit.persistence.small_log import SMALL, contents, fill
@@ -306,3 +316,11 @@ def test_a_compressed_body_is_never_expanded_beyond_what_it_can_hold(stored, raw
     assert record.end == HEADER_BYTES + len(stored)
     with contextlib.suppress(ValueError):
         assert len(body_of(memoryview(record_bytes), record)) == raw
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs mremap")
+@pytest.mark.parametrize("start", range(8))
+def test_the_search_for_markers_stays_within_a_mapped_segment(start):
+    with mmap.mmap(-1, 2 * mmap.PAGESIZE, mmap.MAP_PRIVATE) as content:
+        content.resize(mmap.PAGESIZE)  # so that reading beyond it ends the process
+        assert marker_offsets(content, 0x01020304, start) == []
