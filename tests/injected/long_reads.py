@@ -19,14 +19,14 @@ def fork_at_once():
     inject(registry, "ANNOUNCED_STEPS", 0)
 
 
-def hold_children(directory):
-    """While ``directory`` exists, each child stops after the fork, until the file with its process ID is removed."""
+def hold_children(path):
+    """While the folder ``path`` exists, each child stops after the fork, until the file with its ID is gone."""
     give_way = long_reads.LongReads._give_way
 
     def held(self, context, steps):
         give_way(self, context, steps)
-        if self._parent is not None and Path(directory).exists():
-            (mark := Path(directory, str(os.getpid()))).touch()
+        if self._parent is not None and Path(path).exists():
+            (mark := Path(path, str(os.getpid()))).touch()
             while mark.exists():
                 time.sleep(0.005)
 

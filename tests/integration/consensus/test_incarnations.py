@@ -45,10 +45,18 @@ def lose_majority(cluster):
         rmtree(cluster.members[node].data)
 
 
-def found_again(cluster):
+def has_recorded_members(cluster, node):
+    return " members members=" in cluster.log(node, 1000).rpartition("http listening")[2]
+
+
+def found_again(cluster, has_id=True):
     cluster.start(1)
     cluster.start(2)
     call(cluster, cluster.leader(), "SET", "other", "1")
+    # Until the founders' disks are in the log, the survivor takes them for single wiped members.
+    cluster.wait_until(lambda: all(has_recorded_members(cluster, node) for node in (1, 2)), "the founders are recorded")
+    if has_id:
+        cluster.wait_until(lambda: all(field(cluster, node, "incarnation") for node in (1, 2)), "they have an ID")
 
 
 @pytest.mark.parametrize("settings", [{}, {"max_cluster_version": V9}], ids=["with an ID", "without"])
@@ -57,7 +65,7 @@ def test_the_survivor_refuses_the_new_cluster_and_can_be_recovered(make_cluster,
     old = field(cluster, 0, "incarnation")
     assert len(old) == (0 if settings else 32)
     lose_majority(cluster)
-    found_again(cluster)
+    found_again(cluster, has_id=not settings)
     for _ in range(2):
         cluster.start(0)
         wait_until(lambda: "runs on n2, n3" in field(cluster, 0, "incarnation_conflict"), "the survivor refuses")

@@ -194,6 +194,7 @@ def test_the_longest_waiter_of_all_nodes_is_served(tmp_path):
         admin, other, *workers = (stack.enter_context(sharded.connect_proxy(number % 2)) for number in range(8))
         for number, worker in enumerate(workers):
             block(worker, (admin, other)[number % 2], "BLPOP", *keys, 0)
+            time.sleep(0.25)  # the ages of waiters on different nodes are only as exact as a message is fast
         for number, worker in enumerate(workers):
             other.request("RPUSH", keys[number // 3], number)
             assert worker.read() == [keys[number // 3], b"%d" % number]
