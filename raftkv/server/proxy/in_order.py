@@ -77,6 +77,12 @@ def did_nothing(error: bytes) -> bool:
     return not error.startswith(_IN_DOUBT) and SCRIPT_ABORTED.encode() not in error
 
 
+def spans_slots(router: Router, database: int, argv: Argv) -> bool:
+    """Return whether the keys that a command names in a linearizable database make it a transaction."""
+    slot_of, placed = router.placement[database], router.placement.prefixes_in(database)
+    return _Step(argv, slot_of, placed, eventual=False, reaches_any_key=False).spans_slots
+
+
 async def run_parsed(router: Router, sender: Sender, commands: list[Argv], client: Client | None = None) -> list[bytes]:
     """Run any data commands. No shard sees those of a transaction whole, so this node accounts for them as commands of
     ``client``.

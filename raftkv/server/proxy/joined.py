@@ -1,6 +1,6 @@
 """Runs a row of a batch as a transaction across slots, without a task. Those of many clients then run as one group.
 
-That is the way of a pipeline with many changes of shard, which is not even parsed, and of commands such as MGET.
+That is the way of a pipeline with many changes of shard, which is not even parsed, and of commands such as MGET or EVAL.
 """
 
 from __future__ import annotations
@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from raftkv.access.scripts import mark_proxied
 from raftkv.errors import RaftKVError
 from raftkv.machine.packed import names_in, pack
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state import SCRIPT_NAME, PendingRequest, SharedBatch
 from raftkv.server.connections import transaction_of
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.in_order import complete, complete_with, did_nothing, is_unavailable, run_parsed
+from raftkv.server.proxy.in_order import complete, complete_with, did_nothing, is_unavailable, run_parsed, spans_slots
 from raftkv.server.proxy.router import Router
 from raftkv.server.shards import WORDS_PER_KEY, Transaction
 from raftkv.server.telemetry import contain
@@ -43,8 +44,12 @@ class Joiner:
     def add(self, row: PendingRequest) -> None:
         """Run a row with a command that is not in one slot."""
         is_eventual = self._router.is_eventual(self._template.database)
-        if row.count == 1 and row.commands[0][0].upper() in WORDS_PER_KEY and not is_eventual:
+        if row.count > 1 or is_eventual:
+            self.run_separately(row)
+        elif (argv := row.commands[0])[0].upper() in WORDS_PER_KEY:
             self._submit(row, self._template._replace(commands=row.commands))
+        elif self._router.scripts.is_ready(argv) and spans_slots(self._router, self._template.database, argv):
+            self._submit(row, self._template._replace(commands=[mark_proxied(argv)]))
         else:
             self.run_separately(row)
 

@@ -52,6 +52,13 @@ class SharedScripts:
         """Return whether encoded commands can run without :meth:`share`."""
         return _DIGEST_HEAD not in raw or all(self.is_shared(digest.lower()) for digest in _CALLED_DIGEST.findall(raw))
 
+    def is_ready(self, argv: Argv) -> bool:
+        """Return whether a coordinator can run a command without :meth:`share`."""
+        name, *first = unwrap_script(argv)[:2]
+        if first and name.upper() == b"EVAL":
+            return self.is_shared(digest_of(first[0]))
+        return not (first and name.upper() in _BY_DIGEST) or self.is_shared(first[0].lower())
+
     async def share(self, commands: Iterable[Argv], *, is_coordinated: bool = True) -> None:
         """Copy the scripts that the commands call by digest, including those that an EVAL among them will cache. A
         coordinator may run an EVAL itself, which would cache it nowhere, so those are copied too.
