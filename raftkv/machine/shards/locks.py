@@ -6,7 +6,7 @@ is refused only if its own claim conflicts with a lock. Locks go by key name, wh
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
@@ -47,6 +47,11 @@ class Claim(NamedTuple):
     def union(self, other: Claim) -> Claim:
         keys = None if self.keys is None or other.keys is None else self.keys | other.keys
         return Claim(self.slots | other.slots, keys, self.writes or other.writes)
+
+    def overlap(self, lock: Claim) -> Claim:
+        """Return the part of ``lock`` that concerns this claim."""
+        keys = lock.keys if self.keys is None or lock.keys is None else self.keys & lock.keys
+        return Claim(self.slots & lock.slots, keys, lock.writes)
 
     @property
     def is_everything(self) -> bool:
@@ -149,9 +154,9 @@ class Locks:
                     return True
         return False
 
-    def blockers(self, claim: Claim) -> Iterator[Hashable]:
-        """Yield each holder whose lock conflicts with ``claim``, in no particular order."""
-        return (holder for holder, held in self._near(claim).items() if held.conflicts_with(claim))
+    def blockers(self, claim: Claim) -> dict[Hashable, Claim]:
+        """Return the locks that conflict with ``claim`` by their holders, in no particular order."""
+        return {holder: held for holder, held in self._near(claim).items() if held.conflicts_with(claim)}
 
     def refuses(self, keyspace: Keyspace, claim: Claim, own: Hashable = None) -> bool:
         """Return whether ``claim`` must wait for a holder other than ``own``.

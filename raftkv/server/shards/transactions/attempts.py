@@ -8,6 +8,7 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.transaction_orders import TransactionId
 from raftkv.server.shards.transactions.exploration import Findings
 from raftkv.server.shards.transactions.request import Transaction
@@ -21,7 +22,10 @@ class RetryError(BusyError):
 
 
 class QueuedError(RetryError):
-    """The attempt has not reached the front of a moving queue for locks, or was redirected."""
+    """The attempt has not got its locks, or was redirected."""
+
+    stuck: tuple[Claim, ...] | None = None
+    """See :attr:`.messages.Answer.stuck`."""
 
 
 class LargeError(RetryError):

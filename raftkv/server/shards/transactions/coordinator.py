@@ -64,6 +64,7 @@ from raftkv.server.shards.transactions.attempts import (
 from raftkv.server.shards.transactions.calls import UnsupportedError
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
 from raftkv.server.shards.transactions.exploration import Findings
+from raftkv.server.shards.transactions.latency import Latency
 from raftkv.server.shards.transactions.messages import (
     CALL_S,
     FETCH,
@@ -143,6 +144,7 @@ class TransactionCoordinator:
         """The latest time of any shard, minus this node's monotonic time. Its own wall clock may be wrong."""
         self.counters = TransactionCounters()
         self.allowances = Allowances(replica)
+        self.latency = Latency(replica)
         self.publish_catalog: Callable[[], Steps[None]] | None = None
         """Waits until all shards have the indexes that a transaction has left on shard 0."""
 
@@ -163,7 +165,7 @@ class TransactionCoordinator:
         findings = Findings(transaction.has_left_slots)
         is_lookup = transaction.once is not None and not transaction.commands
         refusal: RaftKVError | None = ChangedError("") if is_lookup else None
-        may_read, is_cramped = True, False
+        may_read, is_cramped, is_first = True, False, True
         if 0 < allowance.size < size:
             await allowance.wait_for(allowance.size, retries.deadline)
         while True:
@@ -175,7 +177,9 @@ class TransactionCoordinator:
                     if transaction.session is None and transaction.once is None:
                         return reply_for(transaction, refusal)
             transfer_s = min(allowance.size / BYTES_PER_S, TRANSFER_S_MAX) if allowance.is_large else 0
-            slow_s = extra_s + transfer_s + timeouts.script_s(clock.monotonic()) + timeouts.run_s
+            slow_s = (
+                2 * self.latency.delay_s + extra_s + transfer_s + timeouts.script_s(clock.monotonic()) + timeouts.run_s
+            )
             attempt = self._begin(transaction, timeouts, slow_s, hints, findings)
             attempt.allowance, attempt.may_read, is_cramped = allowance.size, may_read, False
             try:
@@ -189,6 +193,8 @@ class TransactionCoordinator:
             except RestartError:
                 timeouts.deadline += clock.monotonic() - attempt.began
             except RetryError as error:
+                if _returns_to_queue(transaction, error, is_first=is_first):
+                    raise
                 retries.deadline = timeouts.deadline
                 if retries.left_s() <= 0 or (transaction.is_group and not isinstance(error, QueuedError)):
                     raise BusyError(error.message) from None
@@ -202,6 +208,7 @@ class TransactionCoordinator:
                 if transaction.session is None and transaction.once is None:
                     return reply_for(transaction, refusal)
             finally:
+                is_first = False
                 self._end(attempt)
             self.counters.retries += 1
             await self._replica.sleep(retries.backoff_s())
@@ -385,6 +392,7 @@ class TransactionCoordinator:
                 raise LimitError(_TOO_MANY_ROUNDS)
             deadline += await self._carry_values(attempt, plan)
             if plan.is_final:
+                transaction.on_run(took_s)
                 return
             try:
                 answers = await self._open_round(attempt, plan, plan.parts, took_s)
@@ -490,7 +498,8 @@ class TransactionCoordinator:
 
     async def _submit(self, attempt: Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
-        waited_ms = max(0, int(1000 * (self._replica.clock.monotonic() - attempt.timeouts.began)))
+        sent_at = self._replica.clock.monotonic()
+        waited_ms = max(0, int(1000 * (sent_at - attempt.timeouts.began + (attempt.transaction.queued_s or 0))))
         left = attempt.allowance and max(attempt.allowance - sum(attempt.used.values()) + attempt.used.get(shard, 0), 1)
         submission = replace(
             submission,
@@ -498,6 +507,7 @@ class TransactionCoordinator:
             allowance=left,
             despite_oom=attempt.is_despite_oom,
             is_group=attempt.transaction.is_group,
+            delay_ms=int(1000 * min(self.latency.delay_s, attempt.extra_s / 2)),
         )
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
@@ -513,6 +523,8 @@ class TransactionCoordinator:
             await self._await_leader(shard, 0 if attempt.transaction.is_group else attempt.deadline)
             raise RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
+        if answer.outcome.state in {"prepared", "committed", "aborted"} and answer.replies is None:
+            self.latency.on_order(shard, self._replica.clock.monotonic() - sent_at)
         attempt.used[shard] = answer.reply_bytes + len(answer.values) + sum(map(len, answer.replies or ()))
         if attempt.read is not None:
             attempt.read = None if answer.replies is None else attempt.read | {shard: answer.replies}
@@ -542,8 +554,10 @@ class TransactionCoordinator:
                 item.shard == shard and slot_of(item.key.key) == outcome.slot for item in attempt.transaction.watches
             ):
                 return ChangedError("")
-        if outcome.state in {"locked", "moved"} and not answer.is_stuck:
-            return QueuedError(BUSY)
+        if outcome.state in {"locked", "moved"}:
+            error = QueuedError(BUSY)
+            error.stuck = answer.stuck
+            return error
         return RetryError(_RESERVED.format(shard) if outcome.state == "full" else BUSY)
 
     def _redirect(self, shard: int, outcome: Outcome, hints: dict[int, int]) -> None:
@@ -698,6 +712,12 @@ def _with_watches(parts: dict[int, Part], transaction: Transaction) -> dict[int,
 
 def _size_of(commands: list[list[bytes]]) -> int:
     return sum(WORD_BYTES * len(argv) + sum(map(len, argv)) for argv in commands)
+
+
+def _returns_to_queue(transaction: Transaction, error: RetryError, *, is_first: bool) -> bool:
+    """A single transaction stays after its first attempt, or it would lose what that has found out."""
+    has_waited = isinstance(error, QueuedError) and error.stuck is not None
+    return has_waited and transaction.queued_s is not None and (is_first or transaction.is_group)
 
 
 def _may_run_here(transaction: Transaction, refusal: RaftKVError, findings: Findings) -> bool:

@@ -33,6 +33,7 @@ class DelegatedGroup(Struct, frozen=True, array_like=True):
     proto: Literal[2, 3]
     commands: bytes
     timeout_s: float
+    queued_s: float = 0.0
 
 
 DELEGATE: Final = Method[DelegatedGroup, bytes]("delegate", DelegatedGroup, bytes, leader_only=True, repeatable=False)
@@ -50,9 +51,16 @@ class Delegator:
         """
         (origin, name), deadline = self._coordinator.open_id(), self._replica.clock.monotonic() + first.timeout_s
         delegation = Delegation(name, origin.finished_below, count)
-        request = DelegatedGroup(delegation, first.database, first.proto, commands, first.timeout_s)
+        request = DelegatedGroup(
+            delegation,
+            first.database,
+            first.proto,
+            commands,
+            first.outcome_timeout_s,
+            first.outcome_timeout_s - first.timeout_s,
+        )
         try:
-            return await self._rpc.request(decider, DELEGATE, request, _CALL_S)
+            return await self._rpc.request(decider, DELEGATE, request, _CALL_S + 3 * self._coordinator.latency.delay_s)
         except RaftKVError as error:
             return None if error.definite else await self._resolve(decider, name, deadline + first.outcome_timeout_s)
         finally:

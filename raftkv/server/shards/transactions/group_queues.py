@@ -1,4 +1,8 @@
-"""Decides when the transactions that wait on a node start, and which of them start together."""
+"""Decides when the transactions that wait on a node start, and which of them start together.
+
+The queues are few, and each has few batches in progress. So the excess of an overload waits here, where it holds no lock and
+costs the shards nothing.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +14,38 @@ from functools import partial
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftkv.consensus.pacing import pause_s, pipeline_depth
-from raftkv.errors import RaftKVError
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.shards.locks import Claim
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done
+from raftkv.server.shards.transactions.coordinator import BUSY
+from raftkv.server.shards.transactions.latency import Latency
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.util.callbacks import ignore
 
 BYTES_MAX: Final = 512 * 1024
-UNPACKED_MAX: Final = 32
-"""A batch takes no further transaction beyond this size, or beyond this many commands that are not packed."""
+UNPACKED_MIN, UNPACKED_FIRST, UNPACKED_MAX = 4, 32, 256
+RUN_S: Final = 0.25
+"""A batch takes no further transaction beyond that size, or beyond as many unpacked commands as run in this time."""
 STRAGGLER_S: Final = (0.25, 2.0)
 """The range of the wait for an earlier batch. Within it, the wait is three times the duration of the last group."""
+QUEUES_MAX: Final = 8
+"""Beyond this many queues, or during congestion, further keys share one."""
+WINDOW_MIN, ALONE_WINDOW_MIN, FIRST_GROWTH = 96, 4, 12
+"""A queue's window is the number of packed members in a batch, or of concurrent ones that run alone. It grows while they take the
+expected time, and shrinks otherwise.
+"""
+REFUSALS_MAX: Final = 32
+"""How many overdue members are refused in one turn of the event loop."""
 SIBLINGS_MIN: Final = 3
 COMMIT_DELAY_S_MAX: Final = 0.05
 """With that many concurrent transactions, a batch waits for the senders of the previous one, for up to half of its duration.
 They would otherwise settle into two alternating batches.
 """
+OVERLOADED: Final = (
+    "earlier transactions across slots kept this one waiting until request_timeout_ms had passed; nothing was done, try "
+    "again. Either the cluster is overloaded, or RAFT.SHARDS STATUS lists an open move or a transaction in doubt"
+)
 
 
 class Kind(NamedTuple):
@@ -33,16 +53,21 @@ class Kind(NamedTuple):
 
     database: int
     proto: int
-    work: Literal["write", "delegated", "read", "read with locks"] | bytes
+    work: Literal["write", "delegated", "read", "read with locks", "other keys"] | bytes
     """If they are not packed, a key."""
+    is_alone: bool = False
+    """Whether each is a group and a batch by itself."""
+    is_blocked: bool = False
+    """Whether they wait for a lock that is held for long."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Member:
     """A transaction in a queue or a group."""
 
     transaction: Transaction
     done: Done
+    arrived: float
     deadline: float
     size: int
     count: int
@@ -51,6 +76,7 @@ class Member:
     """Those commands, if they are packed."""
     rounds: int = 0
     shards: Collection[int] = ()
+    claim: Claim | None = None
 
     @property
     def decider(self) -> int:
@@ -62,8 +88,11 @@ class Member:
         done(reply, error)
 
     def alone(self, replica: Replica) -> Transaction:
-        """Return the transaction with the time that it has left."""
-        return self.transaction._replace(timeout_s=self.deadline - replica.clock.monotonic())
+        """Return the transaction with the time that it has left. Its wait does not shorten that for the outcome."""
+        whole, left_s = self.transaction, self.deadline - replica.clock.monotonic()
+        return whole._replace(
+            timeout_s=left_s, outcome_timeout_s=max(whole.outcome_timeout_s, whole.timeout_s - left_s)
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -74,6 +103,10 @@ class _Batch:
     """Those of the groups that have not ended."""
     senders: int
     """How many members the next batch may wait for."""
+    started: float
+    members: int
+    is_full: bool
+    """Whether the window has held members back."""
 
 
 @dataclass(slots=True, eq=False)
@@ -83,8 +116,15 @@ class _Queue:
     running: set[_Batch] = field(default_factory=set)
     started: float = -math.inf
     is_due: bool = False
+    unpacked_max: float = UNPACKED_FIRST
+    growth: int = 0
+    """By how much the window exceeds its minimum."""
     answered: _Batch | None = None
     """The batch whose senders are awaited."""
+
+    @property
+    def window(self) -> int:
+        return self.growth + (ALONE_WINDOW_MIN if self.kinds[0].is_alone else WINDOW_MIN)
 
 
 Run: TypeAlias = Callable[[list[Member], Kind, Callable[[], None]], None]
@@ -94,11 +134,10 @@ Run: TypeAlias = Callable[[list[Member], Kind, Callable[[], None]], None]
 class GroupQueues:
     """One queue for each kind of transaction that is in progress."""
 
-    def __init__(self, replica: Replica, run: Run) -> None:
-        self._replica, self._run = replica, run
+    def __init__(self, replica: Replica, latency: Latency, run: Run) -> None:
+        self._replica, self._latency, self._run = replica, latency, run
         self._queues: dict[Kind, _Queue] = {}
-        self.last_s = 0.0
-        """The duration of the last group that got a reply."""
+        self._count = 0
 
     def __contains__(self, kind: Kind) -> bool:
         return kind in self._queues
@@ -106,13 +145,23 @@ class GroupQueues:
     def add(self, member: Member, kinds: list[Kind], *, in_front: bool = False) -> None:
         """Put a member into the queue of one of these kinds."""
         queue = next(filter(None, map(self._queues.get, kinds)), None)
+        if queue is None and isinstance(kinds[0].work, bytes) and (self._count >= QUEUES_MAX or self._latency.delay_s):
+            kinds = [kinds[0]._replace(work="other keys")]
+            queue = self._queues.get(kinds[0])
         if queue is None:
-            self._queues.update(dict.fromkeys(kinds, queue := _Queue(kinds)))
+            self._count += 1
+            queue = _Queue(kinds, growth=0 if self._latency.delay_s else FIRST_GROWTH)
+            self._queues.update(dict.fromkeys(kinds, queue))
         (queue.waiting.appendleft if in_front else queue.waiting.append)(member)
         if queue.answered is not None and queue.answered.senders > 1:
             queue.answered.senders -= 1
         else:
             self._schedule(queue)
+
+    def on_run(self, kind: Kind, commands: int, took_s: float) -> None:
+        """Note how long this node has taken to run the unpacked commands of a group."""
+        if (queue := self._queues.get(kind)) is not None:
+            queue.unpacked_max = max(RUN_S / max(took_s / commands, RUN_S / UNPACKED_MAX), UNPACKED_MIN)
 
     def extend_deadlines(self, by_s: float) -> None:
         for queue in {*self._queues.values()}:
@@ -123,35 +172,81 @@ class GroupQueues:
         """Start the next batch as soon as it may, or drop an idle queue."""
         queue.answered = None
         if queue.waiting and not queue.is_due:
-            since_s = self._replica.clock.monotonic() - queue.started
-            if (pause := pause_s(len(queue.running), self._replica.round_trip_s(), since_s)) < math.inf:
+            if (pause := self._pause_s(queue)) < math.inf:
                 queue.is_due = True
                 self._replica.call_later(pause, partial(self._start, queue))
-        elif not (queue.waiting or queue.running):
+        elif not (queue.waiting or queue.running or queue.is_due):
+            self._count -= 1
             for kind in queue.kinds:
                 del self._queues[kind]
 
+    def _round_trip_s(self) -> float:
+        """Return the time that pipelining can hide. There is none while groups wait for locks or for a processor."""
+        return 0 if self._latency.delay_s else self._replica.round_trip_s()
+
+    def _pause_s(self, queue: _Queue) -> float:
+        running, round_trip_s = len(queue.running), self._round_trip_s()
+        if queue.kinds[0].is_alone:
+            return 0 if running < queue.window else math.inf
+        return pause_s(running, round_trip_s, self._replica.clock.monotonic() - queue.started)
+
     def _start(self, queue: _Queue) -> None:
+        try:
+            for _ in range(REFUSALS_MAX):
+                if not queue.waiting or queue.waiting[0].deadline >= self._replica.clock.monotonic():
+                    break
+                queue.waiting.popleft().finish(None, BusyError(BUSY if queue.kinds[0].is_blocked else OVERLOADED))
+            else:
+                return
+            if queue.kinds[0].is_alone:
+                while queue.waiting and not self._pause_s(queue):
+                    self._start_batch(queue, [queue.waiting.popleft()])
+            elif queue.waiting:
+                self._start_batch(queue, [*_take(queue)])
+        finally:
+            queue.is_due = False
+            self._schedule(queue)
+
+    def _start_batch(self, queue: _Queue, members: list[Member]) -> None:
         """Start one group for each decider. With a queue of its own, a rare one would get a group for every transaction."""
-        members, groups = [*_take(queue.waiting)], dict[int, list[Member]]()
+        groups: dict[int, list[Member]] = {}
         for member in members:
             groups.setdefault(member.decider, []).append(member)
         has_room = members[0].raw and not queue.waiting and sum([member.size for member in members]) < BYTES_MAX // 4
-        queue.is_due, queue.started = False, self._replica.clock.monotonic()
-        queue.running.add(batch := _Batch({*groups}, len(members) if has_room else 0))
-        end, (least_s, most_s) = partial(self._end, queue, batch), STRAGGLER_S
-        self._replica.call_later(min(max(3 * self.last_s, least_s), most_s), partial(end, *groups))
-        self._schedule(queue)
+        queue.started = self._replica.clock.monotonic()
+        is_full = len(members) + len(queue.waiting) + len(queue.running) > queue.window
+        queue.running.add(
+            batch := _Batch({*groups}, len(members) if has_room else 0, queue.started, len(members), is_full)
+        )
+        self._await(queue, batch, queue.started)
         for decider, group in groups.items():
-            self._run(group, queue.kinds[0], partial(end, decider))
+            self._run(group, queue.kinds[0], partial(self._end, queue, batch, decider))
+
+    def _await(self, queue: _Queue, batch: _Batch, due: float) -> None:
+        """Let the next batch start without this one once it is a straggler, which it is not while all are slow."""
+        if not batch.deciders:
+            return
+        now, latency, (least_s, most_s) = self._replica.clock.monotonic(), self._latency, STRAGGLER_S
+        if queue.waiting:
+            latency.on_lag(now - due)
+        until = batch.started + min(max(3 * latency.last_s, least_s), most_s) + 3 * latency.delay_s
+        if until > max(now, due):
+            self._replica.call_later(until - now, partial(self._await, queue, batch, until))
+        else:
+            batch.is_full = False
+            self._end(queue, batch, *batch.deciders)
 
     def _end(self, queue: _Queue, batch: _Batch, *deciders: int) -> None:
         batch.deciders.difference_update(deciders)
         if batch.deciders or batch not in queue.running:
             return
         queue.running.remove(batch)
+        if self._replica.clock.monotonic() - batch.started > self._latency.expected_s:
+            queue.growth = max(queue.growth - math.ceil(batch.members / 2), 0)
+        elif batch.is_full:
+            queue.growth += batch.members
         has_siblings = batch.senders and batch.senders + len(queue.waiting) >= SIBLINGS_MIN
-        if has_siblings and pipeline_depth(self._replica.round_trip_s()) == 1:
+        if has_siblings and pipeline_depth(self._round_trip_s()) == 1:
             queue.answered, took_s = batch, self._replica.clock.monotonic() - queue.started
             self._replica.call_later(min(took_s / 2, COMMIT_DELAY_S_MAX), partial(self._end_delay, queue, batch))
         else:
@@ -162,12 +257,13 @@ class GroupQueues:
             self._schedule(queue)
 
 
-def _take(waiting: deque[Member]) -> Iterator[Member]:
+def _take(queue: _Queue) -> Iterator[Member]:
     """Yield the members of the next batch."""
-    size = count = 0
+    waiting, size, count = queue.waiting, 0, 0
+    count_max = queue.window if waiting[0].raw else queue.unpacked_max
     while waiting:
         member, is_first = waiting[0], not size
-        size, count = size + member.size, count + (0 if member.raw else member.count)
-        if not is_first and (size > BYTES_MAX or count > UNPACKED_MAX):
+        size, count = size + member.size, count + (1 if member.raw else member.count)
+        if not is_first and (size > BYTES_MAX or count > count_max):
             return
         yield waiting.popleft()

@@ -1,12 +1,13 @@
 """Runs the transactions that wait on one node as one transaction, a *group*, in the order of their arrival.
 
 Transactions of plain commands form packed groups (:mod:`raftkv.machine.packed`), and those that only read need no locks
-(:mod:`.optimistic_reads`). Any other waits only behind one that names the same key. So the cost of the protocol is shared,
+(:mod:`.optimistic_reads`). Any other waits behind one that names the same key, or while many are in progress
+(:mod:`.group_queues`). So the cost of the protocol is shared,
 and a hot key is locked once per group, however many clients want it. While writes wait for each other, the node
 passes their groups on, to join those of the other nodes (:mod:`.delegation`).
 
-A group waits only in a queue for locks that is moving. Whatever else stops it may concern just one member. It has then
-changed nothing, and is divided until each member has its own outcome.
+A group that does not get its locks in time returns to its queue. Whatever else stops it may
+concern just one member. It has then changed nothing, and is divided until each member has its own outcome.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ from raftkv.errors import SCRIPT_STOPPED, BusyError, CommandError, PartialError,
 from raftkv.fast import split_by_shard, split_replies
 from raftkv.hooks.table import HookTable
 from raftkv.machine.packed import count_in, is_packed, key_positions, pack, writes_in
+from raftkv.machine.shards.locks import Claim, claim_of
 from raftkv.protocol.encoder import encode
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done, Operation, Task
 from raftkv.server.shards.transactions.allowances import Allowance
+from raftkv.server.shards.transactions.attempts import QueuedError
+from raftkv.server.shards.transactions.completion import RETRY_S
 from raftkv.server.shards.transactions.coordinator import BUSY, TransactionCoordinator, reply_for
 from raftkv.server.shards.transactions.delegation import WAIT_S, DelegatedGroup, Delegator
 from raftkv.server.shards.transactions.group_queues import GroupQueues, Kind, Member
@@ -36,6 +40,7 @@ from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.single_keys import by_key, merge_by_key
 from raftkv.server.shards.view import ClusterView
 from raftkv.util.callbacks import ignore
+from raftkv.versions import LATEST
 
 WORDS_MAX: Final = 2048
 UNPACKED_BYTES_MAX: Final = 64 * 1024
@@ -62,7 +67,8 @@ class Groups:
         delegator: Delegator,
     ) -> None:
         self._replica, self._view, self._coordinator, self._reader = replica, view, coordinator, reader
-        self._queues = GroupQueues(replica, self._run)
+        self._latency = coordinator.latency
+        self._queues = GroupQueues(replica, self._latency, self._run)
         self._delegator, self._waited_at, self._declined_at = delegator, -math.inf, -math.inf
         self._unanswered, self._is_draining = 0, False
 
@@ -73,10 +79,11 @@ class Groups:
 
     def submit(self, transaction: Transaction, done: Done) -> None:
         """Like :meth:`run`, with a callback."""
-        member = Member(transaction, done, self._replica.clock.monotonic() + transaction.timeout_s, 0, 0)
+        now = self._replica.clock.monotonic()
+        member = Member(transaction, done, now, now + transaction.timeout_s, 0, 0)
         if kinds := self._kinds_of(member):
             if kinds[0].work == "write" and kinds[0] in self._queues:
-                self._waited_at = self._replica.clock.monotonic()
+                self._waited_at = now
             self._queues.add(member, kinds)
         else:
             Task(self._replica.call_later, self._coordinator.run(transaction), done)
@@ -91,8 +98,9 @@ class Groups:
         transaction = Transaction(
             database, [packed], proto, is_multi=True, timeout_s=group.timeout_s, delegations=(group.delegation,)
         )
-        deadline = self._replica.clock.monotonic() + min(WAIT_S, group.timeout_s)
-        member = Member(transaction, partial(self._answer, done), deadline, len(raw), count, raw)
+        now, delay_s = self._replica.clock.monotonic(), self._latency.delay_s
+        deadline = now + min(WAIT_S + 2 * delay_s, group.timeout_s)
+        member = Member(transaction, partial(self._answer, done), now - group.queued_s, deadline, len(raw), count, raw)
         self._unanswered += 1
         self._queues.add(member, [Kind(database, proto, "delegated")])
 
@@ -108,15 +116,17 @@ class Groups:
                 break
 
     def _kinds_of(self, member: Member) -> list[Kind]:
-        """Measure a transaction, and return the groups that it can join."""
+        """Measure a transaction, and return the queues that it can join. Large ones have their own limit."""
         transaction, keyspace = member.transaction, self._replica.machine.keyspace
         database, commands, proto = transaction[:3]
-        if not (commands and transaction.is_independent) or self._replica.state.number is None:
+        if not commands or transaction.pop or self._replica.state.number is None:
             return []
-        if is_packed(commands):
+        if is_packed(commands) and transaction.is_independent:
             packed: Argv | None = commands[0]
         elif sum(map(len, commands)) > WORDS_MAX or sum(sum(map(len, argv)) for argv in commands) > UNPACKED_BYTES_MAX:
             return []
+        elif not transaction.is_independent:
+            return _alone(transaction)
         else:
             raw, count = by_key(commands)
             packed = (
@@ -129,11 +139,11 @@ class Groups:
         if (
             writes and HookTable.find(keyspace) is not None and not is_packed(commands)
         ):  # they see each transaction whole
-            return []
+            return _alone(transaction)
         if packed is None:
             keys = _keys_of(commands)
             member.shards = {*map(self._view.owner, map(keyspace.placement[database], keys))}
-            return [Kind(database, proto, key) for key in keys]
+            return [Kind(database, proto, key) for key in keys] or _alone(transaction)
         member.raw, member.size, member.count = packed[1], len(packed[1]), count_in(packed)
         member.shards = self._shards_of(member) if writes else ()
         return [Kind(database, proto, "write" if writes else "read")]
@@ -145,24 +155,29 @@ class Groups:
 
     def _run(self, members: list[Member], kind: Kind, end: Callable[[], None]) -> None:
         def ended(left: list[list[Member]] | None, error: RaftKVError | None) -> None:
-            end()
+            if not left:
+                end()
             for member in members if error else ():
                 member.finish(None, error)
-            for smaller in left or ():
-                self._run(smaller, kind, ignore)
+            for position, smaller in enumerate(left or ()):  # a failure must not let the queue advance faster
+                self._run(smaller, kind, ignore if position else end)
 
         if not (members := self._without_excluded(members)):
             end()
-        elif kind.work == "write" and self._may_delegate(members):
-            Task(self._replica.call_later, self._delegate(members), ended)
+        elif kind.work == "write" and not kind.is_blocked and self._may_delegate(members):
+            Task(self._replica.call_later, self._delegate(members, kind), ended)
         else:
-            Task(self._replica.call_later, (self._read if kind.work == "read" else self._commit)(members), ended)
+            Task(
+                self._replica.call_later,
+                self._read(members) if kind.work == "read" else self._commit(members, kind),
+                ended,
+            )
 
     def _may_delegate(self, members: list[Member]) -> bool:
         is_worthwhile = self._declined_at < self._replica.clock.monotonic() - DELEGATING_S < self._waited_at
         return is_worthwhile and sum([member.size for member in members]) <= DELEGATED_BYTES_MAX
 
-    async def _delegate(self, members: list[Member]) -> list[list[Member]]:
+    async def _delegate(self, members: list[Member], kind: Kind) -> list[list[Member]]:
         """Like :meth:`_commit`, but try the decider's leader first."""
         first = members[0].alone(self._replica)._replace(outcome_timeout_s=members[0].transaction.timeout_s)
         started = self._replica.clock.monotonic()
@@ -173,8 +188,8 @@ class Groups:
             raise
         if reply is None or not reply.startswith((b"*", *_IN_DOUBT)):
             self._declined_at = self._replica.clock.monotonic()
-            return await self._commit(members)
-        self._queues.last_s = self._replica.clock.monotonic() - started
+            return await self._commit(members, kind)
+        self._latency.on_reply(self._replica.clock.monotonic() - started)
         for member in members:
             self._coordinator.counters.add(1, has_several_shards=len(member.shards) > 1)
         _finish_all(members, reply)
@@ -182,8 +197,9 @@ class Groups:
 
     def _without_excluded(self, members: list[Member]) -> list[Member]:
         """End the transactions that are overdue. While a shard is old or down, start each of the others by itself."""
-        view, now = self._view, self._replica.clock.monotonic()
-        may_group = self._replica.state.number is not None and self._coordinator.can_pack() and view.all_have_leaders
+        now = self._replica.clock.monotonic()
+        are_up = self._view.all_have_leaders or self._latency.delay_s > 0  # a congested leader can seem to be down
+        may_group = self._replica.state.number is not None and self._coordinator.can_pack() and are_up
         for member in members:
             if member.deadline < now:
                 member.finish(None, BusyError(BUSY))
@@ -191,17 +207,27 @@ class Groups:
                 Task(self._replica.call_later, self._coordinator.run(member.alone(self._replica)), member.finish)
         return [member for member in members if member.deadline >= now] if may_group else []
 
-    async def _commit(self, members: list[Member]) -> list[list[Member]]:
+    async def _commit(self, members: list[Member], kind: Kind) -> list[list[Member]]:
         """Run a group as a transaction. Return the groups that take its place."""
         is_alone, stopped = len(members) == 1, dict[bytes, tuple[Member, bytes]]()
         if (group := members[0].alone(self._replica) if is_alone else self._as_transaction(members)) is None:
             return _halves(members)
         if not (is_alone or members[0].raw):
-            group = group._replace(on_refused=partial(_note_if_stopped, stopped, members))
+            on_run = partial(self._queues.on_run, kind, len(group.commands))
+            group = group._replace(on_refused=partial(_note_if_stopped, stopped, members), on_run=on_run)
         started = self._replica.clock.monotonic()
+        if not kind.is_alone:
+            group = group._replace(queued_s=started - members[0].arrived)
         try:
             reply, failure = await self._coordinator.run(group), None
-            self._queues.last_s = self._replica.clock.monotonic() - started
+            self._latency.on_reply(took_s := self._replica.clock.monotonic() - started)
+        except QueuedError as error:
+            self._coordinator.counters.retries += 1
+            if not error.stuck:
+                self._latency.on_reply(self._replica.clock.monotonic() - started)
+            elif kind.is_blocked:  # a lock that is in doubt is reported at once
+                await self._replica.sleep(max(started + RETRY_S - self._replica.clock.monotonic(), 0))
+            return self._regroup(members, kind, error.stuck or ())
         except RaftKVError as error:
             reply, failure = b"", error.with_traceback(None)
         if is_alone or (failure is not None and not failure.definite):
@@ -213,14 +239,33 @@ class Groups:
             return _halves(members)
         else:
             for member in members:  # a runaway script must not cost the others their time
-                member.deadline += self._queues.last_s
+                member.deadline += took_s
             if reply not in stopped:
                 return [[member] for member in members]
-            self._queues.extend_deadlines(self._queues.last_s)  # it has run on this node, and held up those too
+            self._queues.extend_deadlines(took_s)  # it has run on this node, and held up those too
             runaway, own = stopped[reply]
             runaway.finish(own, None)
             return [[member for member in members if member is not runaway]]
         return []
+
+    def _regroup(self, members: list[Member], kind: Kind, locks: tuple[Claim, ...]) -> list[list[Member]]:
+        """Return members to a queue, so that others join them before they get the locks. If some ``locks`` have stayed in
+        the way, only the members that need those return, and to a queue that holds up nobody else.
+        """
+        if not locks:
+            for member in reversed(members):
+                self._queues.add(member, [kind], in_front=True)
+            return []
+        free = []
+        for member in members:
+            member.claim = member.claim or claim_of(self._replica.machine.keyspace, *member.transaction[:2], LATEST)
+            if len(members) > 1 and not any(map(member.claim.conflicts_with, locks)):
+                free.append(member)
+            elif kind.work == "delegated":  # only its own node can divide it
+                member.finish(None, BusyError(BUSY))
+            else:
+                self._queues.add(member, [kind._replace(is_blocked=True)])
+        return [free] if len(free) < len(members) else _halves(members)
 
     def _as_transaction(self, members: list[Member]) -> Transaction | None:
         first = members[0].transaction
@@ -266,7 +311,7 @@ class Groups:
                 self._queues.add(member, [Kind(database, proto, "read with locks")])
         for member in reversed(again):
             self._queues.add(member, [Kind(database, proto, "read")], in_front=True)
-        return _halves(large)
+        return [[], *_halves(large)]  # the next round need not wait for those
 
 
 def _finish_all(members: list[Member], reply: bytes) -> None:
@@ -290,6 +335,11 @@ def _note_if_stopped(
 
 def _halves(members: list[Member]) -> list[list[Member]]:
     return [members[: len(members) // 2], members[len(members) // 2 :]]
+
+
+def _alone(transaction: Transaction) -> list[Kind]:
+    """Return the queues for a transaction that joins no group."""
+    return [Kind(transaction.database, 0, key, is_alone=True) for key in _keys_of(transaction.commands) or [b""]]
 
 
 def _keys_of(commands: list[Argv]) -> list[bytes]:

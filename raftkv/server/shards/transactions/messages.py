@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from raftkv.errors import CommandError
 from raftkv.machine.shards.directory import Natural
+from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, TransactionOrder
 from raftkv.machine.shards.transaction_sums import IdSum
 from raftkv.server.shards.messages import Method
@@ -38,6 +39,8 @@ class Submission(Struct, frozen=True, array_like=True):
     despite_oom: bool = False
     """Whether the part holds the writes that a script may make while memory is full."""
     is_group: bool = False
+    delay_ms: Natural = 0
+    """How much longer it may wait for locks, because all holders are slow (:mod:`.latency`)."""
 
 
 class Answer(Struct, frozen=True, array_like=True):
@@ -51,8 +54,8 @@ class Answer(Struct, frozen=True, array_like=True):
     """That of the shard's catalog while it had the locks."""
     reply_bytes: Natural = 0
     """The size of the replies that ``Commit`` will give, if the part was tried."""
-    is_stuck: bool = False
-    """Whether one transaction has held a lock in its way for the whole wait."""
+    stuck: tuple[Claim, ...] | None = None
+    """If the order has not got its first locks, those that were in its way for the whole wait."""
 
 
 class Fetch(Struct, frozen=True, array_like=True):

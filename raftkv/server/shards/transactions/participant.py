@@ -105,10 +105,12 @@ class Participant:
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
             claim = claim_of_part(machine.keyspace, order.part)
-            blockers = {*machine.transactions.locks.blockers(claim)}
-            release = await self.queue.acquire(claim, purpose, QUEUE_S, submission.waited_ms / 1000)
+            blockers = machine.transactions.locks.blockers(claim)
+            wait_s = QUEUE_S + submission.delay_ms / 1000
+            release = await self.queue.acquire(claim, purpose, wait_s, submission.waited_ms / 1000)
             if release is None:
-                return Answer(Outcome("locked"), is_stuck=not blockers.isdisjoint(machine.transactions.prepared))
+                stuck = [held for holder, held in blockers.items() if holder in machine.transactions.prepared]
+                return Answer(Outcome("locked"), stuck=tuple(map(claim.overlap, stuck)))
             try:
                 if submission.may_read and isinstance(order, orders.Decide):
                     now_ms = await self._replica.barrier()

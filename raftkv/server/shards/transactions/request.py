@@ -68,6 +68,10 @@ class Transaction(NamedTuple):
     """How many transactions of clients it stands for (:mod:`.groups`)."""
     on_refused: Callable[[int, CommandError], None] = ignore
     """Is told the position of a command that the coordinator has run, and the refusal at which that run ended."""
+    on_run: Callable[[float], None] = ignore
+    """Is told how long the coordinator has taken to run all commands."""
+    queued_s: float | None = None
+    """If it comes from a queue of groups, its age. It returns there when it has waited for locks in vain."""
     delegations: tuple[Delegation, ...] = ()
     """The groups of which it consists, if other nodes have sent them (:mod:`.delegation`)."""
 

@@ -16,7 +16,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.scripting.engine import ScriptStoppedError
 from raftkv.server.shards import MoveSlots, Transaction, optimistic_reads
 from raftkv.server.shards.transactions.evaluation import Evaluation
-from raftkv.server.shards.transactions.group_queues import UNPACKED_MAX
+from raftkv.server.shards.transactions.group_queues import UNPACKED_FIRST
 from raftkv.server.shards.transactions.reads import PACKED_BYTES_MAX
 from raftkv.store.slots import key_slot
 from raftkv.versions import LATEST
@@ -134,10 +134,10 @@ def test_a_runaway_script_runs_once_and_does_not_use_up_the_time_of_the_others(w
         raise discarded(ScriptStoppedError("at the time limit", "0").without_writes(LATEST))
 
     monkeypatch.setattr(Evaluation, "run", slowly)
-    began, words = world.now, ("a", "runaway", *["b"] * UNPACKED_MAX)  # the last two wait for the next group
+    began, words = world.now, ("a", "runaway", *["b"] * UNPACKED_FIRST)  # the last two wait for the next group
     found = replies(world, [submit(world, ["EVAL", COUNT, 2, *keys[:2], word], script_limit_s=60) for word in words])
     assert found.pop(1).message.startswith("the script was stopped at the time limit")
-    assert sorted(found) == [*range(1, UNPACKED_MAX + 2)]
+    assert sorted(found) == [*range(1, UNPACKED_FIRST + 2)]
     assert world.now - began < 12
 
 
