@@ -37,13 +37,15 @@ WARM_UP_S: Final = 1.5
 FILLING_S: Final = 1.0
 """How long all clients then run before their operations count, so that the queues have filled."""
 OVERLOAD: Final = 10
-OVERLOAD_TURNS: Final = 12
-"""Under overload, replies take several seconds and come in bursts, which a shorter measurement could miss."""
+OVERLOAD_TURNS: Final = 30
+"""Under overload, replies and refusals come in bursts, one request timeout apart. This covers three of them."""
 COUNT: Final = "local n = redis.call('INCR', KEYS[1]) redis.call('HSET', KEYS[2], n % 100, ARGV[1]) return n"
 OVERLOADS: Final[dict[str, Workload]] = {
     CACHE: WORKLOADS[CACHE],
     "Script on hot keys": lambda client: [[("EVAL", COUNT, 2, "{hot}count", "{hot}recent", client)]],
     "Script on hot keys of two shards": lambda client: [[("EVAL", COUNT, 2, "{a}count", "{b}recent", client)]],
+    "Script on scattered keys": lambda client: [[("EVAL", COUNT, 2, f"count:{client}", f"recent:{client}", client)]],
+    "MSET of 5": lambda client: WORKLOADS["MSET of 5, DEL of 2"](client)[:1],
 }
 
 
