@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 from functools import partial
 from inspect import getmodule
 from typing import Any, Final
@@ -63,8 +63,8 @@ def _refuses_no_transaction(self: Locks, keyspace: Keyspace, claim: Claim, own: 
     return own is None and _refuses(self, keyspace, claim, own)
 
 
-def _no_blockers(_self: Locks, _claim: Claim) -> Iterator[Hashable]:
-    return iter(())
+def _no_blockers(_self: Locks, _claim: Claim) -> dict[Hashable, Claim]:
+    return {}
 
 
 def _claim_without_watches(keyspace: Keyspace, part: Part, version: int) -> Claim:

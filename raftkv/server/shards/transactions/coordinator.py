@@ -177,9 +177,7 @@ class TransactionCoordinator:
                     if transaction.session is None and transaction.once is None:
                         return reply_for(transaction, refusal)
             transfer_s = min(allowance.size / BYTES_PER_S, TRANSFER_S_MAX) if allowance.is_large else 0
-            slow_s = (
-                2 * self.latency.delay_s + extra_s + transfer_s + timeouts.script_s(clock.monotonic()) + timeouts.run_s
-            )
+            slow_s = self.latency.delay_s + extra_s + transfer_s + timeouts.script_s(clock.monotonic()) + timeouts.run_s
             attempt = self._begin(transaction, timeouts, slow_s, hints, findings)
             attempt.allowance, attempt.may_read, is_cramped = allowance.size, may_read, False
             try:
@@ -507,7 +505,7 @@ class TransactionCoordinator:
             allowance=left,
             despite_oom=attempt.is_despite_oom,
             is_group=attempt.transaction.is_group,
-            delay_ms=int(1000 * min(self.latency.delay_s, attempt.extra_s / 2)),
+            delay_ms=int(500 * min(self.latency.delay_s, attempt.extra_s)),
         )
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)

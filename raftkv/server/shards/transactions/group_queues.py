@@ -214,7 +214,8 @@ class GroupQueues:
             groups.setdefault(member.decider, []).append(member)
         has_room = members[0].raw and not queue.waiting and sum([member.size for member in members]) < BYTES_MAX // 4
         queue.started = self._replica.clock.monotonic()
-        is_full = len(members) + len(queue.waiting) + len(queue.running) > queue.window
+        is_full = (backlog := len(members) + len(queue.waiting) + len(queue.running)) > queue.window
+        self._latency.on_backlog(backlog)
         queue.running.add(
             batch := _Batch({*groups}, len(members) if has_room else 0, queue.started, len(members), is_full)
         )

@@ -2,9 +2,9 @@
 
 Transactions of plain commands form packed groups (:mod:`raftkv.machine.packed`), and those that only read need no locks
 (:mod:`.optimistic_reads`). Any other waits behind one that names the same key, or while many are in progress
-(:mod:`.group_queues`). So the cost of the protocol is shared,
-and a hot key is locked once per group, however many clients want it. While writes wait for each other, the node
-passes their groups on, to join those of the other nodes (:mod:`.delegation`).
+(:mod:`.group_queues`). So the cost of the protocol is shared, and a hot key is locked once per group, however many
+clients want it. While writes wait for each other, the node passes their groups on, to join those of the other nodes
+(:mod:`.delegation`).
 
 A group that does not get its locks in time returns to its queue. Whatever else stops it may
 concern just one member. It has then changed nothing, and is divided until each member has its own outcome.

@@ -15,6 +15,8 @@ ORDER_S_MIN, ORDER_S_MAX = 0.025, 0.15
 """The range in which that time is believed. During a long overload, no order is fast."""
 ORDERS: Final = 6
 """How many orders a transaction is expected to send in turn, each of which takes two round trips."""
+BACKLOG_MIN: Final = 12
+"""With fewer transactions in every queue, slow ones point to a failure, from which longer timeouts would recover later."""
 DELAY_S_MAX: Final = 1.0
 DELAY_LASTS_S: Final = 5.0
 FASTEST_LASTS_S: Final = 30.0
@@ -30,6 +32,7 @@ class Latency:
         self._recent: dict[int, float] = {}
         """By shard. These replace the older ones at ``_renew_at``, because a leader can move."""
         self._renew_at = self._usual_at = self._usual_s = self.last_s = 0.0
+        self._backlog_at = -math.inf
 
     def on_order(self, shard: int, took_s: float) -> None:
         """Note an order that was answered."""
@@ -43,6 +46,10 @@ class Latency:
     def on_reply(self, took_s: float) -> None:
         self._usual_s += (min(took_s, self.last_s) - self._usual_s) / 2  # one slow transaction is not usual
         self.last_s, self._usual_at = took_s, self._replica.clock.monotonic()
+
+    def on_backlog(self, transactions: int) -> None:
+        if transactions >= BACKLOG_MIN:
+            self._backlog_at = self._replica.clock.monotonic()
 
     def on_lag(self, lag_s: float) -> None:
         """Note how late the event loop has served a backlog. That shows an overload before any transaction has ended."""
@@ -61,6 +68,9 @@ class Latency:
     @property
     def delay_s(self) -> float:
         """By how much transactions have lately exceeded that."""
-        if self._usual_s < ORDERS * ORDER_S_MIN or self._replica.clock.monotonic() > self._usual_at + DELAY_LASTS_S:
+        if (
+            self._usual_s < ORDERS * ORDER_S_MIN
+            or self._replica.clock.monotonic() > min(self._usual_at, self._backlog_at) + DELAY_LASTS_S
+        ):
             return 0
         return min(max(self._usual_s - self.expected_s, 0), DELAY_S_MAX)
