@@ -117,6 +117,13 @@ class MissingDatabaseError(CommandError):
         )
 
 
+class DroppedBranchError(CommandError):
+    """A request reached the log after the drop of its branch."""
+
+    def __init__(self) -> None:
+        super().__init__("the branch was dropped, so this connection has no database; choose one with SELECT")
+
+
 class ProtocolError(RaftKVError):
     """The peer sent bytes that are not valid RESP, or that declare a size above a limit.
 

@@ -20,6 +20,8 @@ WAITING    none: the RESP bytes are one command or two, see :mod:`raftkv.machine
 ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.components`
 FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the RESP bytes, see
            :mod:`raftkv.machine.origins`
+FENCE      u64 index: the entry that created the branch in ``database``. Clients' later groups for
+           it, in this entry or forwarded batch, are refused once that branch is gone
 =========  =================================================================================
 
 From cluster version 10, a RUN may hold a whole pipeline, and keeps all its replies. Its inner kind is then 128 plus the
@@ -55,7 +57,8 @@ MODES: Final = 8
 WAITING: Final = 9
 ORDER: Final = 10
 FORWARDED: Final = 11
-FORWARDABLE: Final = frozenset({PLAIN, TXN, OPEN, WATCH, TICK, MODES, WAITING, ORDER})
+FENCE: Final = 12
+FORWARDABLE: Final = frozenset({PLAIN, TXN, OPEN, WATCH, TICK, MODES, WAITING, ORDER, FENCE})
 """The kinds of command group that a follower's forwarded batch (FORWARDED) may hold.
 
 ALARM is excluded: it has to be the last group of its log entry, which a nested group cannot ensure.
@@ -70,7 +73,12 @@ _GROUP: Final = struct.Struct("!BBII")
 _COUNT: Final = struct.Struct("!H")
 _WATCH: Final = struct.Struct("!BQI")
 _RUN: Final = struct.Struct("!16sQQB")
-_NUMBERS: Final = {OPEN: struct.Struct("!Q"), DIGEST: struct.Struct("!QQ"), FORWARDED: struct.Struct("!QQQ")}
+_NUMBERS: Final = {
+    OPEN: struct.Struct("!Q"),
+    DIGEST: struct.Struct("!QQ"),
+    FORWARDED: struct.Struct("!QQQ"),
+    FENCE: struct.Struct("!Q"),
+}
 """The layout of ``Group.numbers``, by the kind of group."""
 _FEW_COMMANDS: Final = 64
 _NO_WATCHES: Final = _COUNT.pack(0)
@@ -116,8 +124,9 @@ class Group(NamedTuple):
     watches: tuple[WatchedKey, ...] = ()
     run: SessionRequest | None = None
     numbers: tuple[int, ...] = ()
-    """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED; (RESP version,) for
-    a PLAIN group that is a pipeline in a session, followed by IN_ORDER if no command may overtake a refused one.
+    """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED; (index,) for FENCE;
+    (RESP version,) for a PLAIN group that is a pipeline in a session, followed by IN_ORDER if no command may overtake a
+    refused one.
     """
 
     @property
@@ -245,7 +254,7 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
     except struct.error as error:
         msg = f"log entry holds a group of kind {outer} that ends inside its head ({error})"
         raise InvariantError(msg) from error
-    if kind > FORWARDED:
+    if kind > FENCE:
         msg = f"log entry holds a group of unknown kind {kind}: upgrade this node"
         raise InvariantError(msg)
     if run is not None and kind not in {PLAIN, TXN, ORDER}:

@@ -23,6 +23,7 @@ import raftkv.commands
 import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
+from raftkv.branches.table import headers_of
 from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, ScriptSampler, Watchdog
 from raftkv.commands.request_memory import ELEMENT_BYTES
@@ -32,6 +33,7 @@ from raftkv.errors import (
     ApplyFailedError,
     ColdReadError,
     CommandError,
+    DroppedBranchError,
     InvariantError,
     MissingDatabaseError,
     Position,
@@ -43,6 +45,7 @@ from raftkv.machine.authors import NO_AUTHOR
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FENCE,
     FORWARDED,
     IN_ORDER,
     MODES,
@@ -143,11 +146,11 @@ GroupResult: TypeAlias = object
 """The result of applying one group, by kind.
 
 PLAIN: see :meth:`StateMachine._apply_plain`.
-TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the session ID. WATCH, TICK: the
+TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the session ID. WATCH, TICK, FENCE: the
 log index. WAITING: the log index, or the number of clients affected. ALARM: the number of alarms raised or cleared.
 MODES: the number of eventual databases, or an error. ORDER: the component's reply. FORWARDED: the results of the nested
-groups, or the reason why they were skipped. A group of any kind that did not run has an AbortedError or a
-MissingDatabaseError.
+groups, or the reason why they were skipped. A group of any kind that did not run has an AbortedError, a
+MissingDatabaseError or a DroppedBranchError.
 """
 
 
@@ -494,11 +497,17 @@ class StateMachine:
         runner, databases = self.runner, self.keyspace.databases
         results: list[GroupResult] = []
         has_authors = runner.authors.of_request is not None and bool(owners)
+        fences: dict[int, int] = {}
         while (at := len(results)) < len(found):
             self._group = group = found[at]
             self._ordinal += 1
             if group.database >= len(databases):  # everything below relies on this check
                 results.append(MissingDatabaseError(group.database))
+            elif group.kind == FENCE:
+                fences[group.database] = group.numbers[0]
+                results.append(self.index)
+            elif fences and self._is_fenced_off(group, fences.get(group.database)):
+                results.append(DroppedBranchError())
             elif group.kind == PLAIN and group.run is None and runner.stepper is None:  # this case only saves calls
                 context.db_index = group.database
                 results.append(self._apply_plain(context, group, None if owners is None else owners[at], needs_replies))
@@ -517,6 +526,12 @@ class StateMachine:
                 results.append(result)
                 runner.authors.current = NO_AUTHOR
         return results
+
+    def _is_fenced_off(self, group: Group, created: int | None) -> bool:
+        """Return whether a group has a client's commands for the branch of the entry ``created``, which is gone."""
+        if created is None or not (group.kind in {PLAIN, TXN, WAITING} or is_idempotent(group)):
+            return False
+        return all((item.database, item.index) != (group.database, created) for item in headers_of(self.keyspace))
 
     def _run_new_requests(self, found: list[Group], at: int) -> list[tuple[bytes, bytes]]:
         """Run the session requests from ``found[at]`` on that the fast path can handle, and return their results."""

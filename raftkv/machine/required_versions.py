@@ -19,6 +19,7 @@ from raftkv.errors import ProtocolError
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FENCE,
     IN_ORDER,
     MODES,
     OPEN,
@@ -53,6 +54,7 @@ GROUP_VERSIONS: Final = {
     MODES: V2,
     WAITING: V2,
     ORDER: V3,
+    FENCE: V11,
 }
 """The version that introduced each group kind."""
 

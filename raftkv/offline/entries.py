@@ -15,6 +15,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FENCE,
     FORWARDED,
     MODES,
     OPEN,
@@ -53,6 +54,7 @@ _KINDS: Final = {
     WAITING: "waiting clients",
     ORDER: "order",
     FORWARDED: "forwarded",
+    FENCE: "fence",
 }
 
 
@@ -109,6 +111,8 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
         ]
     if group.kind == OPEN:
         shown["ttl_ms"] = group.numbers[0]
+    elif group.kind == FENCE:
+        shown["index"] = group.numbers[0]
     elif group.kind == DIGEST:
         shown |= {"index": group.numbers[0], "digest": f"{group.numbers[1]:016x}"}
     elif group.kind == FORWARDED:

@@ -1,12 +1,18 @@
-"""Keeps the connections of a dropped branch from using its database, whose number the next branch may get."""
+"""Keeps the connections of a dropped branch from using its database, whose number the next branch may get.
+
+A node refuses their requests once it has applied the drop. The writes that it has proposed or forwarded by then follow a
+FENCE group, so that apply refuses them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from raftkv.branches.table import BranchHeader, headers_of
+from raftkv.machine.batch import FENCE, Group
 from raftkv.machine.machine import StateMachine
-from raftkv.server.client_state import ClientRegistry
+from raftkv.rules import versioned
+from raftkv.server.client_state import SMALL_BYTES, ClientRegistry, PendingGroup, PendingRequest
 
 
 class BranchClients:
@@ -20,14 +26,17 @@ class BranchClients:
         self,
         machine: StateMachine,
         clients: ClientRegistry,
+        waiting: Callable[[], Iterable[PendingRequest]],
         is_live: Callable[[], bool],
         on_dropped: Callable[[int, str], None],
     ) -> None:
         self._on_dropped = on_dropped
         self._machine = machine
-        self._clients = clients
+        self._clients, self._waiting = clients, waiting
         self._is_live = is_live
         self._known: list[BranchHeader] = headers_of(machine.keyspace)
+        self.dropped: set[int] = set()
+        """The databases in which this node has seen a branch disappear."""
 
     def update(self) -> None:
         """Compare the branches with those of the last call. This runs during apply, and never raises."""
@@ -37,8 +46,45 @@ class BranchClients:
             return
         for database, reason in dropped.items():
             self._on_dropped(database, reason)
+        self.dropped.update(dropped)
+        for request in self._waiting():
+            for client in request.clients if request.database in dropped else ():  # it may have disconnected
+                client.deselected = dropped[request.database]
         for client in self._clients:
             if client.db in dropped:
                 client.deselected = dropped[client.db]
                 client.transaction_failed |= client.transaction is not None
                 client.refresh_dispatch()
+
+    def fence(self, requests: list[PendingRequest]) -> list[PendingRequest]:
+        """Fail the writes for dropped branches, and return the others after a FENCE for each branch that they use."""
+        if not (self._known or self.dropped):
+            return requests
+        kept: list[PendingRequest] = []
+        for request in requests:
+            if request.database in self.dropped and any(client.deselected for client in request.clients):
+                for row in request.split():
+                    if (error := row.deselection_error()) is None:
+                        kept.append(row)
+                    else:
+                        row.fail(error)
+            elif request.group is None or request.group.kind != FENCE:  # a refused entry returns its old fences
+                kept.append(request)
+        if not (self._known and self._is_live()):
+            return kept
+        return [*fences_for(kept, self._known, self._machine.cluster_version), *kept]
+
+
+@versioned
+def fences_for(requests: list[PendingRequest], branches: list[BranchHeader], _version: int) -> list[PendingGroup]:
+    return [
+        PendingGroup(Group(FENCE, header.database, 0, b"", numbers=(header.index,)), [], 2)
+        for header in branches
+        if any(request.database == header.database and _needs_fence(request) for request in requests)
+    ]
+
+
+def _needs_fence(request: PendingRequest) -> bool:
+    """A client that has dropped its branch may go on with BRANCH commands before its node has applied that."""
+    is_short = request.count == 1 and len(request.raw or b"") < SMALL_BYTES  # others are not worth parsing
+    return not is_short or (request.is_shared and request.group is not None) or request.uses_database()

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv.access.scripts import unwrap_script
+from raftkv.branches.table import BranchHeader
 from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.legacy import replaces
@@ -19,8 +20,9 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, Decide, Prepare, decode_order
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
+from raftkv.server.branch_clients import fences_for
 from raftkv.server.catalog import control
-from raftkv.server.client_state import PendingRequest
+from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.commands import raft, shards, slots
 from raftkv.server.connections import across_slots
 from raftkv.server.proxy import BlockedAcrossSlots, blocking
@@ -146,3 +148,8 @@ def _exceeded_limit(machine: StateMachine, database: int, commands: bytes) -> in
     keys = ColdKeys(machine)
     keys.add_commands(database, commands)
     return keys.exceeded_limit()
+
+
+@replaces(fences_for)
+def _no_fences(_requests: list[PendingRequest], _branches: list[BranchHeader], _version: int) -> list[PendingGroup]:
+    return []

@@ -17,7 +17,14 @@ from typing import Any, Final
 
 from raftkv import fast
 from raftkv.commands.registry import Argv
-from raftkv.errors import AbortedError, ForwardedError, MissingDatabaseError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import (
+    AbortedError,
+    DroppedBranchError,
+    ForwardedError,
+    MissingDatabaseError,
+    RaftKVError,
+    UnknownOutcomeError,
+)
 from raftkv.machine.batch import TXN, Group, encode_group, plain_head
 from raftkv.machine.results import (
     ERROR_LENGTH_MAX,
@@ -37,6 +44,8 @@ from raftkv.util.callbacks import ignore
 
 SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
 """Finds scripts among commands that are not parsed. An argument that matches only costs some time."""
+_NOT_RUN: Final = frozenset({AbortedError, MissingDatabaseError, DroppedBranchError})
+_NEED_NO_DATABASE: Final = re.compile(rb"(?i)branch\.(?!create)|select|s?publish")
 
 
 class PendingRequest:
@@ -101,6 +110,16 @@ class PendingRequest:
     def sender(self) -> Client | None:
         """The local client that waits for this row, even if the row is not counted as its command."""
         return self.client
+
+    def deselection_error(self) -> RaftKVError | None:
+        """Return the error for a row whose sender has lost its branch since it was admitted."""
+        if (sender := self.sender) is not None and sender.deselected and self.uses_database():
+            return sender.no_database_error()
+        return None
+
+    def uses_database(self) -> bool:
+        """Return False if all the commands are open to a client that has no database."""
+        return not all(_NEED_NO_DATABASE.match(argv[0]) for argv in self.commands)
 
     def split(self) -> Iterable[PendingRequest]:
         """Return one request per row. Completing these takes the place of completing this request."""
@@ -247,9 +266,10 @@ class AtomicRead(PendingGroup):
         database: int,
         done: Callable[[Any, RaftKVError | None], None],
         on_read: Callable[[], None] = ignore,
+        sender: Client | None = None,
     ) -> None:
         super().__init__(Group(TXN, database, len(commands), encode_commands(commands)), commands, 2, done)
-        self._on_read, self.may_give_way, self.sender = on_read, False, None
+        self._on_read, self.may_give_way, self.sender = on_read, False, sender
 
     def allow_giving_way(self, sender: Client, max_reply_bytes: int) -> None:
         """Accept replies that come after further entries. They are then encoded already."""
@@ -361,7 +381,7 @@ def complete_entry(
                         request.complete(rows)
                 elif request.is_shared and request.group is not None:
                     request.complete(results[at : at + len(request.sizes)])
-                elif type(result) is AbortedError or type(result) is MissingDatabaseError:
+                elif type(result) in _NOT_RUN:
                     request.fail(result)
                 elif request.group is not None:
                     if at + 1 < len(owners) and (flush := request.coalesce_replies()) is not None:

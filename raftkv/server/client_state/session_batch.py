@@ -17,6 +17,7 @@ from raftkv.fast.plain import SESSION, ClientSocket, CommandBatch, CommandTable
 from raftkv.machine.batch import PLAIN, RUN, RUN_HEAD_BYTES, new_group, session_head
 from raftkv.machine.results import RowResults
 from raftkv.server.client_state.accounting import Accounting
+from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.requests import PendingRequest, may_hold_errors
 from raftkv.server.client_state.resolved import SESSION_RUN
 from raftkv.server.client_state.shared_batch import send_replies
@@ -85,6 +86,10 @@ class SessionBatch(PendingRequest):
         self._metrics = metrics
         self._account = account
         self._started = account.monotonic()
+
+    @property
+    def clients(self) -> list[Client]:
+        return [socket_state.owner.client for socket_state in self._socket_states]
 
     def split(self) -> list[PendingRequest]:
         """Hand each request over to its connection, which tracks it from then on. Call this at most once."""

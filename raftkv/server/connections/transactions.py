@@ -66,7 +66,7 @@ def _read_atomically(connection: Connection, commands: list[Argv], done: Applied
             finished(replies, error or next((reply for reply in replies if isinstance(reply, SlotError)), None))
 
         client = connection.client
-        request = AtomicRead(commands, client.db, read, on_read)
+        request = AtomicRead(commands, client.db, read, on_read, client)
         if client.eventual:  # large replies may wait in a file, encoded for their client
             request.client, request.proto = client, client.proto
         elif is_all_data:  # server commands run on completion, and must see the same state

@@ -155,6 +155,7 @@ class RaftGroup(Component):
             self.cursors,
             ReplyPacer(process.clients, machine, clock.monotonic, self._loop.call_later),
             self._long_reads,
+            self._branch_clients.dropped,
         )
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(
@@ -319,8 +320,10 @@ class RaftGroup(Component):
         files = Path(self._directory.snapshot_path), settings.own_archive, settings.tier_path
         replayer = LogReplayer("watch", raft.replica, machine, *files)
         self.watch_service = WatchService(raft, machine, replayer, settings, process.clock.monotonic)
-        branch_clients = BranchClients(machine, process.clients, is_live, self.watch_service.on_branch_dropped)
-        machine.on_copies = branch_clients.update
+        self._branch_clients = BranchClients(
+            machine, process.clients, self.forwarder.waiting, is_live, self.watch_service.on_branch_dropped
+        )
+        machine.on_copies, self._proposer.fence = self._branch_clients.update, self._branch_clients.fence
         self.database_claims = DatabaseClaims(raft, machine, process.clients, self.forwarder.submit)
         self.past = PastReader(
             raft, machine, LogReplayer("past", raft.replica, machine, *files), process.clock.monotonic

@@ -122,7 +122,9 @@ class Attempt:
             self._watched_from = await self._watch()
         reader = node.readers.of(LINEARIZABLE)
         reply: Any = await completed(
-            lambda done: reader.add(AtomicRead([read.argv], client.db, partial(_encode_read, node.settings, done)))
+            lambda done: reader.add(
+                AtomicRead([read.argv], client.db, partial(_encode_read, node.settings, done), sender=client)
+            )
         )
         return bytes(reply)
 

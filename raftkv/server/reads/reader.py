@@ -6,7 +6,7 @@ A read changes nothing, so one that raises unexpectedly gets a definite error, a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -53,9 +53,11 @@ class Readers:
         node: ReadingNode | None = None,
         pacer: ReplyPacer | None = None,
         long_reads: LongReads | None = None,
+        dropped: Container[int] = (),
     ) -> None:
         """Without a ``prefetcher``, reads load cold values synchronously. ``next_turn`` schedules the steps of index
         builds; without it, a read finishes the build that it needs synchronously. ``may_build`` pauses them.
+        ``dropped`` has the databases in which a branch has been dropped.
         """
         gates = Gates(replicator, account.monotonic, tick)
         cold = None if prefetcher is None else ColdReads(prefetcher, machine, gates)
@@ -63,7 +65,9 @@ class Readers:
         self._builder = builder
 
         def make(consistency: Consistency) -> Reader:
-            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder, node, pacer, long_reads)
+            return Reader(
+                consistency, gates, machine, rng, call_soon, account, cold, builder, node, pacer, long_reads, dropped
+            )
 
         self._make = make
         self.linearizable = make(LINEARIZABLE)
@@ -102,8 +106,9 @@ class Reader:
         node: ReadingNode | None = None,
         pacer: ReplyPacer | None = None,
         long_reads: LongReads | None = None,
+        dropped: Container[int] = (),
     ) -> None:
-        self._node, self._long_reads = node, long_reads
+        self._node, self._long_reads, self._dropped = node, long_reads, dropped
         self._pacer, self._gates = pacer, gates
         self._cold = cold
         self._builder = builder
@@ -167,6 +172,8 @@ class Reader:
         for request in requests:
             if not (request.is_shared and isinstance(request, SharedBatch)):
                 separate.append(request)
+            elif request.database in self._dropped and any(client.deselected for client in request.clients):
+                separate += request.split()
             elif (done := self._run_shared(context, request, is_hot=cold is None)) == len(request.rows):
                 finished.append(request)
             elif cold is not None and (hot := cold.hold_rows(request, done, self._rerun(started, now_ms))) is not None:
@@ -409,11 +416,9 @@ def _refusal(request: PendingRequest, outcome: Outcome) -> RaftKVError | None:
     """Return why a read must not run any more, although it was admitted."""
     if (sender := request.sender) is None:
         return None
-    if sender.deselected and not all(argv[0].upper().startswith(b"BRANCH.") for argv in request.commands):
-        return sender.no_database_error()  # another branch may have got its number
     if outcome != FIRST_RUN and sender.closing:
         return BusyError("the connection is closing")
-    return None
+    return request.deselection_error() if sender.deselected else None
 
 
 def _discard_effects(context: Context) -> None:

@@ -155,6 +155,11 @@ class Forwarder(Component):
         """Return the size of this node's writes that wait to be proposed, or for the leader's response."""
         return self._held_bytes + self._session.pending_bytes + self._proposer.own_waiting_bytes
 
+    def waiting(self) -> list[PendingRequest]:
+        """Return the writes that have been neither proposed nor forwarded."""
+        held = [request for request, _ in self._held]
+        return [*self.scripts.waiting(), *self._outbox, *self._returned, *held, *self._proposer.waiting()]
+
     def before_entry(self, submit: Callable[[], None]) -> None:
         """Call ``submit`` as late as is possible without delaying the writes that it submits."""
         if self._raft.is_leader:
@@ -285,7 +290,8 @@ class Forwarder(Component):
             batch, commands = self._take(has_session=has_session)
             requests = [request for request, _ in batch]
             if in_session:
-                self._session.add(self._number, requests, now, deadline)
+                if requests := self._proposer.fence(requests):
+                    self._session.add(self._number, requests, now, deadline)
             elif self._send(leader, request_message(self._number, requests, self._raft.replica.core.term)):
                 for number, (request, until) in enumerate(batch, self._number):
                     self._sent[number] = _Sent(request, leader, now, deadline, until)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -116,6 +116,8 @@ class Proposer:
         """The callbacks of :meth:`before_entry`."""
         self.governor: Governor | None = None
         self.messages: SentMessages | None = None
+        self.fence: Callable[[list[PendingRequest]], list[PendingRequest]] = lambda requests: requests
+        """Returns what to log for the requests of an entry or a forwarded batch (:mod:`raftkv.server.branch_clients`)."""
         self.versions = versions
         """Decides the cluster version of new entries. If None, entries carry the latest version and no request is
         refused as too new.
@@ -177,7 +179,7 @@ class Proposer:
             requests, commands, size = self._take()
             if self.versions is not None and (allowed := self.versions.allowed(requests)) is not requests:
                 requests, commands = allowed, sum([request.count for request in allowed])
-            if requests:
+            if requests := self.fence(requests):
                 self._propose(requests, commands, None if self.governor is None else self.governor.preface(size))
 
     def _may_overlap(self) -> bool:
@@ -304,6 +306,9 @@ class Proposer:
         for requests in owners:
             if requests and requests[0].group is None:
                 self._account.record_requests(requests, started)
+
+    def waiting(self) -> Iterable[PendingRequest]:
+        return self._waiting
 
     def take_back(self) -> list[PendingRequest]:
         """Remove and return all requests not yet proposed, because this node is no longer the leader."""

@@ -60,6 +60,9 @@ class ScriptWindow:
         else:
             self._pass([request])
 
+    def waiting(self) -> list[PendingRequest]:
+        return [request for _, requests in self._held.values() for request in requests]
+
     def _pass(self, requests: list[PendingRequest]) -> None:
         was_open = self._left > 0
         for request in requests:

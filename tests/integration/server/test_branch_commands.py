@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 
 from chaos.cluster import wait_until
 from raftkv.client import RaftKV, ResponseError
+from raftkv.protocol.encoder import encode_commands
 from tests.integration.conftest import wait_for_version
 from tests.integration.web import ask, serving
 from tests.unit.branches.test_commands import EVERY_COMMAND
@@ -120,3 +123,52 @@ def test_a_branch_avoids_databases_that_are_named_or_selected_on_any_node(make_c
             application.request("DEL", "missing")  # follows the claim into the log
             assert chosen() == 13
         wait_until(lambda: chosen() == 14, "the database to be free again")
+
+
+IN_FLIGHT = [
+    ["SET k stray"],
+    ["GET k"],
+    ["SET k stray", "GET k"],
+    ["MULTI", "SET k stray", "EXEC"],
+    ["MULTI", "GET k", "EXEC"],
+    ["MULTI", "GET k", "CLIENT ID", "EXEC"],
+    ["MULTI", "SET k stray", "RAFT.ONCE name fingerprint"],
+    ["BLPOP list 1"],
+    ["EVAL redis.call('SET','k','stray') 0"],
+    ["RAFT.SESSION RUN {session} 1 0 SET k stray"],
+]
+
+
+@pytest.mark.parametrize("delay", ["paused", "cut off"])
+def test_requests_in_flight_for_a_dropped_branch_do_not_reach_the_next_one(make_cluster, delay):
+    cluster = make_cluster(faults="yes", request_timeout_ms=30_000)
+    wait_for_version(cluster)
+    follower = cluster.follower()
+    with ExitStack() as stack:
+        admin = stack.enter_context(cluster.connect(cluster.leader()))
+        admin.request("SET", "k", "parent")
+        admin.request("BRANCH.CREATE", "old")
+        session = admin.request("RAFT.SESSION", "OPEN").decode()
+        clients = [stack.enter_context(cluster.connect(follower)) for _ in IN_FLIGHT]
+        for client in clients:
+            client.request("SELECT", "branch:old")
+            for _ in range(20):  # so that it joins shared batches
+                client.request("GET", "k")
+        if delay == "paused":
+            cluster.pause(follower)
+        else:
+            admin.request("FAULT", "CUT", cluster.members[follower].node_id)
+        for client, lines in zip(clients, IN_FLIGHT, strict=True):
+            client.send(encode_commands([line.format(session=session).encode().split() for line in lines]))
+        admin.request("BRANCH.DROP", "old")
+        admin.request("SET", "k", "new")
+        assert admin.request("BRANCH.CREATE", "new") == 15
+        cluster.resume(follower)
+        admin.request("FAULT", "HEAL")
+
+        replies = [str([client.read() for _ in lines]) for client, lines in zip(clients, IN_FLIGHT, strict=True)]
+        assert [reply for reply in replies if "was dropped" not in reply and "EXECABORT" not in reply] == []
+        clients[0].request("SELECT", "branch:new")
+        assert clients[0].request("GETSET", "k", "meant") == b"new"
+        assert clients[1].request("BRANCH.DROP", "new") == 1
+    cluster.wait_converged()

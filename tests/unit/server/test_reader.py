@@ -7,7 +7,7 @@ from random import Random
 from types import SimpleNamespace
 
 import raftkv.server.commands  # noqa: F401 -- adds the server commands to the table
-from raftkv.errors import NoLeaderError, WrongTypeError
+from raftkv.errors import DroppedBranchError, NoLeaderError, WrongTypeError
 from raftkv.fast import ClientSocket
 from raftkv.machine.batch import encode_group, header, plain, tick_group
 from raftkv.machine.machine import StateMachine
@@ -78,7 +78,7 @@ class World:
         self.reader = self.reader_of(LINEARIZABLE)
 
     def reader_of(self, consistency):
-        return Reader(consistency, self.gates, self.machine, Random(1), self.callbacks.append, self)
+        return Reader(consistency, self.gates, self.machine, Random(1), self.callbacks.append, self, dropped={15})
 
     def read_barrier(self, done):
         self.barriers.append(done)
@@ -409,3 +409,13 @@ def test_a_general_row_that_sees_an_expiry_ahead_of_the_log_waits_alone():
     assert (first.got, waiting.got, last.got) == ([b"$1\r\nv\r\n"], [], [b"$1\r\nv\r\n"])
     world.tick(10)
     assert waiting.got == [b"$0\r\n\r\n"]
+
+
+def test_a_shared_read_for_a_dropped_branch_does_not_see_the_next_one():
+    world, old, new = World(), Connection(15), Connection(15)
+    world.read_shared((old, [b"GET", b"k"]), (new, [b"GET", b"k"]))
+    world.run_loop()
+    old.client.deselected, old.client.no_database_error = "dropped", DroppedBranchError
+    world.write([b"SET", b"k", b"v"], database=15)
+    world.confirm(0)
+    assert (old.errors, new.got) == ([str(DroppedBranchError())], [b"$1\r\nv\r\n"])
