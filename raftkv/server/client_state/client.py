@@ -270,6 +270,10 @@ class Client:
         """Whether the client is waiting for output from the server, and so does not count as idle."""
         return self.has_pending_replies() or self.is_monitor or self.is_watcher or any(self.subscriptions or ())
 
+    @property
+    def is_drained(self) -> bool:
+        return self.buffers()[1] <= WINDOW_BYTES
+
     async def wait_drained(self, monotonic: Callable[[], float], stuck_s: float) -> bool:
         """Wait until the output buffer has drained below WINDOW_BYTES.
 

@@ -5,6 +5,7 @@ message. The stream never has gaps: if this node cannot deliver the next change,
 
 A watcher that starts in the past waits for the next replay, which serves all watchers waiting at that time. Changes
 applied during the replay are buffered and sent after it. A recent past is replayed from the backlog instead of the log.
+That is cheap, so a client that reads slowly gets a replay of its own.
 
 A shard streams its own keys only. A watcher that follows moves gets a marker whenever slots arrive or leave; the client
 merges the shards' streams by them. Any other watch ends when one of its keys may have left, instead of falling silent.
@@ -74,6 +75,8 @@ class Watcher:
     is_live: bool = False
     is_recent: bool = False
     """Whether it catches up from the backlog, and so need not wait for a replay of the log."""
+    is_alone: bool = False
+    """Whether it has left the shared replays, for one of its own."""
     predates_shards: bool = False
     """Whether the watch began on an unsharded cluster. It ends at the first move, while the new shard's log is short."""
     buffered: bytearray | None = None
@@ -107,8 +110,8 @@ class WatchService(Component):
         self._observer = ContainedObserver(self._changes, self._on_failure)
         self._failed = False
         """Whether a change may have been missed."""
-        self._replays: dict[bool, asyncio.Task[None]] = {}
-        """By :attr:`Watcher.is_recent`."""
+        self._replays: dict[bool | Watcher, asyncio.Task[None]] = {}
+        """By :attr:`Watcher.is_recent`, or by the watcher that is alone."""
         self._progress_at = self._leader_seen_at = 0.0
         self._backlog = Backlog(machine)
 
@@ -319,7 +322,11 @@ class WatchService(Component):
             await (self._catch_up_from_backlog() if is_recent else self._catch_up())
 
     def _behind(self, *, is_recent: bool) -> list[Watcher]:
-        return [item for item in self._watchers.values() if not item.is_live and item.is_recent == is_recent]
+        return [
+            item
+            for item in self._watchers.values()
+            if not (item.is_live or item.is_alone) and item.is_recent == is_recent
+        ]
 
     async def _catch_up_from_backlog(self) -> None:
         while True:
@@ -328,6 +335,15 @@ class WatchService(Component):
             if not (behind := self._behind(is_recent=True)):
                 return
             await self._replay(None, min(watcher.sent_index for watcher in behind) + 1, behind)
+
+    async def _catch_up_alone(self, watcher: Watcher) -> None:
+        with contain("listener", self._fail_all):
+            if self._backlog.covers(watcher.interests, watcher.sent_index):
+                await self._replay(None, watcher.sent_index + 1, [watcher])
+        del self._replays[watcher]
+        watcher.is_alone = False
+        if not watcher.is_live:
+            self._await_replay(watcher)
 
     async def _catch_up(self) -> None:
         while behind := self._behind(is_recent=False):
@@ -357,7 +373,12 @@ class WatchService(Component):
         async with aclosing(replay) as found:
             async for index, entry in found:
                 for watcher, own in _by_watcher(interests, watchers, index, entry, self._machine).items():
-                    if (
+                    if base is None and not (watcher.is_alone or watcher.client.is_drained):
+                        watchers.remove(watcher)
+                        interests.remove(watcher, watcher.interests)
+                        watcher.is_alone = True
+                        self._replays[watcher] = asyncio.create_task(self._catch_up_alone(watcher))
+                    elif (
                         await watcher.client.wait_drained(self._monotonic, STUCK_S)
                         and self._watchers.get(watcher.client.id) is watcher
                     ):

@@ -15,7 +15,7 @@ from chaos.patches import Patch
 from raftkv.client import AsyncRaftKV, ClosedError, RaftKV, ResponseError
 from raftkv.errors import NoLeaderError
 from tests.injected import bugs
-from tests.injected.watches import replay_only_the_backlog, replay_only_the_log
+from tests.injected.watches import never_disconnect, replay_only_the_backlog, replay_only_the_log
 from tests.integration.wire import OK, Wire
 from tests.repetition import in_soak
 
@@ -222,17 +222,28 @@ def test_a_watch_survives_its_node_without_a_replay_of_the_log(make_sharded, sha
         watcher.changes("n") as changes,
     ):
 
-        def can_resume(node, index):
-            with cluster.connect(node) as connection:
-                connection.request("HELLO", 3)
-                return "TOOOLD" not in str(connection.call("RAFT.WATCH", "KEY", "n", "FROM", index, "MOVES"))
-
-        def all_have_a_backlog():
-            client.incr("n")
-            index = next(changes).index
-            return all(can_resume(node, index) for node in range(3))
+        def all_have_a_backlog():  # a watch as a probe would start one by itself
+            return all("the backlog follows a key" in cluster.log(node) for node in range(3))
 
         wait_until(all_have_a_backlog, "the members have heard of the watch")
+        client.incr("n")
+        next(changes)
         cluster.kill(watcher_node(cluster))
         written = [client.incr("n") for _ in range(20)]
         assert [int(change.value) for change in islice(changes, 20)] == written
+
+
+def test_a_watcher_that_stops_reading_delays_no_other_resume(make_cluster):
+    cluster = make_cluster(1, start=False)
+    cluster.start_patched(0, Patch.of(replay_only_the_backlog) + Patch.of(never_disconnect))
+    cluster.wait_founded()
+    with RaftKV(cluster.addresses) as client, client.changes("k") as live:
+        wait_until(lambda: "the backlog follows a key" in cluster.log(0), "the node has a backlog")
+        indexes = [client.set("k", "x" * 1_000_000) and next(live).index for _ in range(20)]
+        with Wire(cluster.ports[0]) as stuck, Wire(cluster.ports[0]) as other:
+            for wire in (stuck, other):
+                wire.do("HELLO", 3)
+                wire.do("RAFT.WATCH", "KEY", "k", "FROM", indexes[0])
+            indexes.append(client.set("k", "last") and next(live).index)
+            for wire in (other, stuck):
+                assert [next_message(wire)[1] for _ in indexes] == indexes
