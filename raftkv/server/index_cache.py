@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from raftkv.config import Settings
 from raftkv.indexes.collection import Collection, Restore
@@ -48,6 +48,7 @@ class Room(Protocol):
 
     available: int
     resident_bytes: int
+    owed_bytes: Callable[[], int]
 
     @property
     def tiers(self) -> bool: ...
@@ -93,8 +94,8 @@ class IndexCache(Component):
         self._started_s = self._check_at_s = self._save_at_s = monotonic()
         self._disk_margin = 0
         self._may_have_files = True
-        self._postponed: WeakSet[Collection] = WeakSet()
-        """The unfinished collections that recovery would have built if they had no file."""
+        self._postponed: WeakKeyDictionary[Collection, tuple[Path, int]] = WeakKeyDictionary()
+        """The unfinished collections that recovery would have built if they had no file, with it and their former size."""
         self._task: asyncio.Task[None] | None = None
         self.awaits_recovery = any(path.suffix == ".index" for path in self._paths())
         """Whether builds should wait for the end of the log's replay, which the files are closest to."""
@@ -106,13 +107,14 @@ class IndexCache(Component):
     ) -> None:
         """``is_sound`` says whether the state is that of a whole number of log entries."""
         self._machine, self._room, self._has_recovered, self._is_sound = machine, room, has_recovered, is_sound
+        room.owed_bytes = self._owed_bytes
 
     def apply_settings(self, settings: Settings) -> None:
         self._disk_margin = settings.disk_high_bytes
 
     def step(self) -> None:
         if self._postponed:
-            self._postponed = WeakSet(item for item in self._postponed if item.build)
+            self._postponed = WeakKeyDictionary({item: file for item, file in self._postponed.items() if item.build})
         if self._has_recovered():
             self._end_recovery()
             if self._monotonic() >= self._check_at_s and (self._task is None or self._task.done()):
@@ -141,8 +143,17 @@ class IndexCache(Component):
         path = self._index_path(number, collection)
         if path not in self._paths():
             return None
-        self._postponed.add(collection)
+        try:
+            self._postponed[collection] = path, index_cache.saved_bytes(path)
+        except Exception as error:  # noqa: BLE001 -- whatever is wrong with a cache, the build can do without it
+            self._restored(path, collection, error)
+            return None
         return index_cache.FileRestore(path, self._fits, partial(self._restored, path))
+
+    def _owed_bytes(self) -> int:
+        indexes = index_builds.all_indexes(self._machine.keyspace) if self._postponed else ()
+        owed = [self._postponed[item][1] - item.memory for _, item in indexes if item.build and item in self._postponed]
+        return max(sum(owed), 0)
 
     def may_build(self, is_new: bool) -> bool:
         """Return whether builds may continue. Writes may have taken the room of an index that was postponed for its
@@ -234,6 +245,7 @@ class IndexCache(Component):
         self._may_have_files = bool(paths)
         if await self._spare_disk_bytes() > 0:
             paths -= {saved.path for saved in self._unclaimed} | {item.path for item in self._candidates()}
+            paths -= {path for item, (path, _) in self._postponed.items() if item.build}  # SWAPDB renames candidates
         for path in paths:
             with suppress(OSError):
                 await asyncio.to_thread(path.unlink)

@@ -69,6 +69,12 @@ def save(path: Path, database: Database, collection: Collection) -> None:
     cache_file.write(path, chain([head], serialization.dump(collection), digests, [None]))
 
 
+def saved_bytes(path: Path) -> int:
+    """Return the memory that the index of a file took, as an unverified hint. Raises if the file is unusable."""
+    with path.open("rb") as file:
+        return int(cache_file.Reader(file).read(tuple[list[bytes], int])[1])
+
+
 class FileRestore:
     """The :class:`raftkv.indexes.collection.Restore` from a file of :func:`save`."""
 

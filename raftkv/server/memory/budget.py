@@ -127,6 +127,8 @@ class MemoryBudget:
         """The last measured size of the process."""
         self.cursor_bytes = 0
         """The memory of the cursors of queries (:mod:`raftkv.server.memory.cursors`)."""
+        self.owed_bytes: Callable[[], int] = int
+        """Estimates what indexes will take once they are back from their files (:mod:`raftkv.server.index_cache`)."""
         self.spillable_bytes = 0
         """The part of :attr:`used` that can move to the disk tier."""
         self.peer_tier_limit = 0
@@ -242,6 +244,8 @@ class MemoryBudget:
             self.used += extension_bytes(self._machine.keyspace)
         if self.usages:
             self.used += self.cursor_bytes
+            if not (tiers or self.evicts):  # these can make room later, and an estimate must not cost keys
+                self.used += self.owed_bytes()
         if self.cold_store is not None and self.usages:
             self.used += self.cold_store.key_bytes + self.engine_bytes
         self.peak = max(self.peak, self.used)

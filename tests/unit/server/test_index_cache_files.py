@@ -2,12 +2,15 @@
 
 import asyncio
 import weakref
+from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from raftkv.config import Settings
 from raftkv.server import index_cache
+from raftkv.server.memory.budget import MemoryBudget
 from raftkv.server.vectors import VectorIndexer
 from raftkv.store import index_builds
 from raftkv.vectors import indexing, search
@@ -98,6 +101,32 @@ def test_an_index_that_waited_for_its_file_is_not_paused_at_maxmemory(tmp_path, 
     assert (host.cache.may_build(False), host.cache.may_build(True)) == (True, False)
     index_builds.finish_builds(node.machine.keyspace[0])
     assert not host.cache.may_build(False)
+
+
+def test_the_file_of_a_pending_restore_survives_a_swap(tmp_path, node):
+    files = Host(tmp_path, node).refresh()
+    host = restart(tmp_path, node)
+    node("SWAPDB 0 1")
+    assert host.refresh() == files
+    index_builds.finish_builds(node.machine.keyspace[1])
+    assert (host.log.info.call_count, host.log.warning.call_count) == (1, 0)
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru"])
+def test_writes_cannot_take_the_memory_of_an_index_that_is_not_back(tmp_path, node, policy):
+    Host(tmp_path, node).refresh()
+    host = restart(tmp_path, node)
+    settings = Settings(maxmemory=2**30, maxmemory_policy=policy)
+    budget = MemoryBudget(settings, node.machine, dict, 2**32, Random(0))
+    host.cache.connect(node.machine, budget, lambda: True, lambda: True)
+
+    def used():
+        budget.refresh(0)
+        return budget.used
+
+    before = used()
+    index_builds.finish_builds(node.machine.keyspace[0])
+    assert (used() == before) == (policy == "noeviction")  # an outdated file must not cause evictions
 
 
 def count_insertions(host, node, monkeypatch):
