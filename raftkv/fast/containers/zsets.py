@@ -9,7 +9,7 @@ long:
 
 An index entry costs 17 bytes, against 64 in a sorted list of ``(score, member)`` tuples. Measured on a million members
 against ``sortedcontainers.SortedList`` of such tuples, in microseconds: add 1.8 vs 3.0, remove 2.0 vs 3.0, rank 1.7 vs
-3.1, score update plus rank 7.2 vs 8.1, ten members by rank 3.2 vs 3.7. Only building is slower, 1.2 vs 0.7 seconds.
+3.1, score update plus rank 7.2 vs 8.1, ten members by rank 3.2 vs 3.7. Only building is slower.
 
 The index is built lazily by the first ordered query, or when the set outgrows :data:`LAZY_MAX`, so a query on a set
 that grew incrementally never stalls for long. Whether the index exists depends on the reads that a node has served, so
@@ -24,12 +24,14 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from heapq import merge
+from itertools import islice
 from operator import itemgetter
 from typing import Final
 
 from raftkv.fast.containers.rows import Rows
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects, measure_strings
-from raftkv.util.chunking import sorted_in_chunks
+from raftkv.util.chunking import in_chunks
 from raftkv.util.undo import UndoLog
 
 CHUNK: Final = 512
@@ -92,13 +94,14 @@ class _OrderedIndex:
     __slots__ = ("_counts", "_lasts", "_members", "_scores")
 
     def __init__(self, scores: Mapping[bytes, float]) -> None:
-        entries = _sorted_entries(scores)
-        parts = [entries[at : at + CHUNK] for at in range(0, len(entries), CHUNK)]
-        self._scores = [array("d", [score for score, _ in part]) for part in parts]
-        self._members = [[member for _, member in part] for part in parts]
-        self._lasts = [part[-1] for part in parts]
+        self._scores: list[array[float]] = []
+        self._members: list[list[bytes]] = []
+        self._lasts: list[tuple[float, bytes]] = []
         self._counts: _Counts | None = None
         """The chunk lengths, rebuilt by the first rank query after a chunk was added or removed."""
+        entries = _sorted_entries(scores)
+        while part := [*islice(entries, CHUNK)]:
+            self._put_chunk(len(self._lasts), array("d", [score for score, _ in part]), [member for _, member in part])
 
     def containers(self) -> list[object]:
         """Return the Python objects that hold the index's data, such as its lists and arrays, for memory measurement.
@@ -243,9 +246,13 @@ class _OrderedIndex:
         return self._ranks().locate(rank)
 
 
-def _sorted_entries(scores: Mapping[bytes, float]) -> list[tuple[float, bytes]]:
-    """Return the sorted (score, member) pairs. This takes linear time if ``scores`` is already in order."""
-    return sorted_in_chunks(zip(scores.values(), scores, strict=True))
+def _sorted_entries(scores: Mapping[bytes, float]) -> Iterator[tuple[float, bytes]]:
+    """Return the sorted (score, member) pairs. Holding them all would take four times the memory of the index."""
+    runs = [*in_chunks(scores)]
+    for run in runs:
+        run.sort()
+        run.sort(key=scores.__getitem__)
+    return iter(merge(*[zip(map(scores.__getitem__, run), run, strict=True) for run in runs]))
 
 
 class Scores(Rows[float]):
