@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv.access.scripts import unwrap_script
-from raftkv.branches.table import BranchHeader
 from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.legacy import replaces
@@ -151,5 +150,5 @@ def _exceeded_limit(machine: StateMachine, database: int, commands: bytes) -> in
 
 
 @replaces(fences_for)
-def _no_fences(_requests: list[PendingRequest], _branches: list[BranchHeader], _version: int) -> list[PendingGroup]:
+def _no_fences(_requests: list[PendingRequest], _branches: object, _version: int) -> list[PendingGroup]:
     return []
