@@ -127,6 +127,8 @@ class ForkServer:
 
 def can_fork(env):
     """Return whether ``env`` holds only settings, and at most the library of :mod:`chaos.power` with its variables."""
+    if "RAFTKV_FAST_PATH" in env:  # it is read at import
+        return False
     has_only_power = "POWER_ROOT" in env and " " not in env["LD_PRELOAD"]
     return all(name.startswith(("RAFTKV_", "POWER_", "LD_PRELOAD") if has_only_power else "RAFTKV_") for name in env)
 
