@@ -12,7 +12,7 @@ import hashlib
 import re
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
@@ -217,19 +217,18 @@ def measure(run: Run, rows: Sequence[str] = ROWS) -> None:
     run.attempt("CPU per command", partial(_compare, run, rows))
 
 
-def main() -> int:
-    """Return 1 if the measurement failed."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.commands", description=__doc__)
+def main(parser: argparse.ArgumentParser, known: Sequence[str], part: Callable[[Run, Sequence[str]], None]) -> int:
+    """Run ``part`` on the rows that the command line selects. Return 1 if a measurement failed."""
     parser.add_argument("words", nargs="*", metavar="WORD", default=[""])
     words = parser.parse_args().words
-    if not (rows := [row for row in ROWS if any(word in row for word in words)]):
+    if not (rows := [row for row in known if any(word in row for word in words)]):
         parser.error("no row contains any of these words")
     tools.BUILD.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="data-", dir=tools.BUILD) as directory:
         run = Run(FULL, Path(directory), Console(width=120, highlight=False))
-        measure(run, rows)
+        part(run, rows)
     return int(bool(run.results.problems))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(argparse.ArgumentParser("python -m benchmarks.commands", description=__doc__), ROWS, measure))

@@ -8,20 +8,16 @@ from __future__ import annotations
 
 import argparse
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from typing import Final
 
-from rich.console import Console
-
 from benchmarks import tools
-from benchmarks.commands import OneNode
+from benchmarks.commands import OneNode, main
 from benchmarks.complexity import Row, argv_of, rows_in
 from benchmarks.complexity_rows import DATA_SETS, WORDS, DataSet
 from benchmarks.run import FULL, Run
@@ -29,7 +25,7 @@ from benchmarks.systems import FILL_WITHIN_S, LoadedSystem, Redis8
 from benchmarks.tools import BenchError
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import LOOPBACK
-from raftkv.commands.registry import Argv, lookup
+from raftkv.commands.registry import Argv
 from raftkv.protocol.encoder import encode_commands
 
 ELEMENTS: Final = 300_000
@@ -45,6 +41,9 @@ def heavy_rows(data: DataSet) -> list[Row]:
     return rows_in(f"{data.bulk}|{data.linear}", is_linear=True)
 
 
+ROWS: Final = tuple(row.text for data in DATA_SETS for row in heavy_rows(data))
+
+
 class _Server:
     """A running system with two clients."""
 
@@ -55,7 +54,8 @@ class _Server:
         )
 
     def knows(self, argv: Argv) -> bool:
-        return self._client.request("COMMAND", "INFO", lookup(argv).name) != [None]
+        """Redis lists CLUSTER, but refuses it outside a cluster."""
+        return argv[0] != b"CLUSTER" and self._client.request("COMMAND", "INFO", argv[0]) != [None]
 
     def _run(self, commands: list[Argv]) -> None:
         """Wait for the replies without parsing them, which would delay the probe."""
@@ -84,7 +84,7 @@ class _Server:
                 known["<reply>"] = self._client.call(*step)
         with ThreadPoolExecutor(1) as thread:
             call, longest = thread.submit(self._run, [argv_of(known.get(word, word) for word in measured.split())]), 0.0
-            while not call.done():
+            while not (longest and call.done()):
                 began = time.monotonic()
                 self._probe.request("GET", "probe")
                 longest = max(longest, time.monotonic() - began)
@@ -111,29 +111,17 @@ def _compare(run: Run, data: DataSet, rows: list[Row], waits: list[tuple[float, 
             run.attempt(row.text, partial(compare, row))
 
 
-def measure(run: Run, words: Sequence[str] = ("",)) -> None:
+def measure(run: Run, selected: Sequence[str] = ROWS) -> None:
     """Print the wait during every row, and record how many are too long."""
     run.attempt("Redis 8.8", partial(tools.install_extra_peer, "redis-server", "8.8"))
     run.console.print(f"  {'longest wait of another client, ms':<68}{'raftkv':>8}{'Redis':>8}")
     waits: list[tuple[float, float]] = []
     for data in DATA_SETS:
-        if rows := [row for row in heavy_rows(data) if any(word in row.text for word in words)]:
+        if rows := [row for row in heavy_rows(data) if row.text in selected]:
             run.attempt("stalls", partial(_compare, run, data, rows, waits))
     run.figures_of_keys("stalls/rows", [len(waits)])
     run.figures_of_keys("stalls/rows with too long a wait", [sum(own > allowed for own, allowed in waits)])
 
 
-def main() -> int:
-    """Return 1 if a measurement failed."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.stalls", description=__doc__)
-    parser.add_argument("words", nargs="*", metavar="WORD", default=[""])
-    words = parser.parse_args().words
-    tools.BUILD.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="data-", dir=tools.BUILD) as directory:
-        run = Run(FULL, Path(directory), Console(width=120, highlight=False))
-        measure(run, words)
-    return int(bool(run.results.problems))
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(argparse.ArgumentParser("python -m benchmarks.stalls", description=__doc__), ROWS, measure))
