@@ -36,6 +36,7 @@ from raftkv.history.versions import (
 )
 from raftkv.protocol.slots import SlotOf
 from raftkv.store.keyspace import Database
+from raftkv.store.lazy_free import discard
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import BY_NUMBER
 from raftkv.util.chunking import CHUNK_SIZE, sorted_in_chunks
@@ -276,11 +277,10 @@ class Rule:
             allowed -= self._pass_entry()
 
     def release(self) -> None:
-        """Free all versions. Freeing them in one call would keep the heartbeat thread from running."""
-        while self._by_key:
-            self._by_key.popitem()
-        while self._log:
-            self._log.pop()
+        """Drop all versions. They are freed in steps."""
+        garbage = [self._by_key, self._log]
+        self._by_key, self._log = {}, deque()
+        discard(garbage)
         self.bytes = self._current_bytes = self.versions = self.checksum = 0
         self._slot_bytes = None
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol, Self, TypeAlias
+from typing import Any, ClassVar, Final, Protocol, Self, TypeAlias
 
 from raftkv.documents.evaluator import Segments
 from raftkv.fast.containers.json_trees import shallow_size
@@ -58,7 +58,19 @@ def _entry(value: Any, key: bytes) -> Entry:
     return RANKS[type(value)], int(value) if type(value) is float and value.is_integer() else value, key
 
 
-class SortedIndex:
+class FreedInSteps:
+    """An object whose attributes may be too large to free at once, however it loses its last reference."""
+
+    discard: ClassVar[Callable[[list[Any]], None]] = list.clear
+    """:mod:`raftkv.store.lazy_free`, which is in a higher layer, replaces this."""
+
+    def __del__(self) -> None:
+        parts = [*vars(self).values()]
+        vars(self).clear()
+        type(self).discard(parts)
+
+
+class SortedIndex(FreedInSteps):
     """The scalar values of many documents, in order."""
 
     def __init__(self) -> None:
@@ -123,7 +135,7 @@ class Build:
     """What is tried before any slot is listed."""
 
 
-class Collection(ABC):
+class Collection(FreedInSteps, ABC):
     """The JSON documents or hashes whose keys start with one of ``prefixes``, together with their indexes.
 
     What a collection holds for a key depends only on the key's value, so :meth:`update_key` can be repeated, and

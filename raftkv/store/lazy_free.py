@@ -1,19 +1,27 @@
 """Frees discarded data in bounded steps. Dropping a million objects at once would stop the node.
 
-Like the allocator, the queue :data:`PROCESS_QUEUE` belongs to the process. It takes flushed databases, and in C every
-large container that loses its last reference, whether by deletion, overwriting, expiry or eviction.
+Like the allocator, the queue :data:`PROCESS_QUEUE` belongs to the process. It takes flushed databases, dropped indexes and
+histories, and in C every large container that loses its last reference, whether by deletion, overwriting, expiry or
+eviction.
 """
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections import deque
 from collections.abc import Iterator
-from typing import Final
+from itertools import repeat
+from typing import Any, Final
 
 from raftkv.fast import set_lazy_queue
+from raftkv.indexes.collection import FreedInSteps
 
 STEPS_AT_ONCE: Final = 16
 """The steps that :meth:`ProcessQueue.add` takes itself, so that little data is freed before a command replies."""
+_STEP_OBJECTS: Final = 64
+_SOLE_REFERENCES: Final = 2
+"""The reference count of an object that only one list holds, including the argument of ``getrefcount``."""
 
 
 class LazyFreeQueue:
@@ -72,3 +80,28 @@ class ProcessQueue(LazyFreeQueue):
 
 
 PROCESS_QUEUE: Final = ProcessQueue()
+
+
+def discard(objects: list[Any]) -> None:
+    """Empty a list, and free in steps whatever only it refers to."""
+    PROCESS_QUEUE.add(_dismantle(objects))
+
+
+def _dismantle(stack: list[Any]) -> Iterator[None]:
+    """Take objects apart down to their long containers. The items of those are assumed to be small."""
+    while stack:
+        for _ in range(_STEP_OBJECTS):
+            if not stack:
+                return
+            if sys.getrefcount(stack[-1]) > _SOLE_REFERENCES:
+                stack.pop()
+            elif type(stack[-1]) in (dict, list, set, deque) and len(stack[-1]) > _STEP_OBJECTS:
+                pop = dict.popitem if type(stack[-1]) is dict else type(stack[-1]).pop
+                deque(map(pop, repeat(stack[-1], _STEP_OBJECTS)), maxlen=0)
+                break
+            else:
+                stack += gc.get_referents(stack.pop())
+        yield
+
+
+FreedInSteps.discard = discard

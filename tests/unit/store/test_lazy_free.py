@@ -9,9 +9,13 @@ from itertools import count
 import pytest
 
 from raftkv import fast
+from raftkv.machine.batch import header, plain
+from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode_commands
 from raftkv.server.memory import LazyFreeing, free_urgently
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.lazy_free import PROCESS_QUEUE
+from raftkv.store.lazy_free import PROCESS_QUEUE, discard
+from raftkv.versions import LATEST
 from tests.unit.consensus.linked import on_loop
 
 KEYS = 30_000
@@ -147,3 +151,30 @@ async def test_a_node_frees_between_other_work_and_then_trims_the_heap():
     finally:
         await freeing.stop()
     assert (turns > 20, trims) == (True, [False])
+
+
+@pytest.mark.parametrize(
+    ("create", "drop"),
+    [
+        ("FT.CREATE i ON JSON SCHEMA $.n NUMERIC", "FT.DROPINDEX i"),
+        ("JSON.INDEX ADD k $.n", "JSON.INDEX DEL k"),
+        ("HISTORY.KEEP k", "HISTORY.DROP k"),
+    ],
+)
+@pytest.mark.usefixtures("working")
+def test_a_dropped_index_or_history_is_freed_in_steps(create, drop):
+    machine = StateMachine()
+    for line in create, *(f'JSON.SET k:{n} $ {{"n":{n}}}' for n in range(2000)), drop:
+        assert not PROCESS_QUEUE
+        groups = plain(0, 1, [encode_commands([line.encode().split()])])
+        machine.apply(machine.index + 1, header(1000, LATEST) + b"".join(groups))
+    assert len(freed_per_step(int)) > 10
+
+
+@pytest.mark.usefixtures("working")
+def test_discarding_frees_nested_containers_in_steps_and_leaves_shared_ones_whole():
+    value, shared = bytes(300), [[*range(1000)]]
+    before = sys.getrefcount(value)
+    discard([{"own": (dict.fromkeys(range(KEYS), value), [value] * KEYS), "shared": shared}])
+    assert max(freed_per_step(lambda: sys.getrefcount(value))) <= 128
+    assert (sys.getrefcount(value), shared) == (before, [[*range(1000)]])
