@@ -244,7 +244,9 @@ def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
     slot = parse_int(argv[2])
     if not 0 <= slot < SLOTS:
         raise CommandError("Invalid slot")
-    return len(context.db.keys_in_slot(slot))
+    if (bucket := context.db.bucket(slot)).expiring:
+        context.expect(100 * len(bucket))
+    return context.db.count_in_slot(slot)
 
 
 @command(
@@ -262,7 +264,7 @@ def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
     slot, count = parse_int(argv[2]), parse_int(argv[3])
     if not 0 <= slot < SLOTS or count < 0:
         raise CommandError("Invalid slot or number of keys")
-    return context.db.keys_in_slot(slot)[:count]
+    return context.db.keys_in_slot(slot, count)
 
 
 # ---------------------------------------------------------------- connection state

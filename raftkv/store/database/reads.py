@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from raftkv.errors import WrongTypeError
@@ -122,9 +122,14 @@ class ReadableDatabase(UndoableTables):
         """Return all unexpired keys, slot by slot, in insertion order within a slot."""
         return chain.from_iterable(map(self._alive_keys, filter(None, self._buckets)))
 
-    def keys_in_slot(self, slot: int) -> list[bytes]:
-        """Return the unexpired keys of one slot."""
-        return [*self._alive_keys(self.bucket(slot))]
+    def keys_in_slot(self, slot: int, count: int | None = None) -> list[bytes]:
+        """Return the unexpired keys of one slot, or the first ``count`` of them."""
+        return [*islice(self._alive_keys(self.bucket(slot)), count)]
+
+    def count_in_slot(self, slot: int) -> int:
+        """Return the number of unexpired keys in one slot."""
+        alive = self._alive_keys(bucket := self.bucket(slot))
+        return len(bucket) if alive is bucket else sum(1 for _ in alive)
 
     def alive_among(self, slot: int, keys: list[bytes]) -> Iterable[bytes]:
         """Return those of some stored keys of one slot that have not expired."""

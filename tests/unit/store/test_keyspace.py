@@ -64,6 +64,7 @@ def test_an_expired_key_is_invisible_before_it_is_removed(keyspace: Keyspace, db
     assert b"k" not in db
     assert list(db.keys()) == []
     assert db.keys_in_slot(key_slot(b"k")) == []
+    assert db.count_in_slot(key_slot(b"k")) == 0
     assert db.expire_at(b"k") is None
     assert not db.persist(b"k")
     assert db.size == 1
@@ -217,6 +218,7 @@ def test_keys_come_slot_by_slot_in_order_of_insertion(db: Database) -> None:
         db.set(key, b"")
     db.set(b"{t}3", b"again")
     assert db.keys_in_slot(key_slot(b"{t}")) == [b"{t}3", b"{t}1", b"{t}2"]
+    assert (db.keys_in_slot(key_slot(b"{t}"), 1), db.count_in_slot(key_slot(b"{t}"))) == ([b"{t}3"], 3)
 
 
 def test_reads_of_an_empty_database_allocate_no_slots():
