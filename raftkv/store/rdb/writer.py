@@ -22,7 +22,7 @@ from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database
 from raftkv.store.pieces import LongPart
-from raftkv.store.rdb.footer import CRC64, VERSION, with_footer
+from raftkv.store.rdb.footer import CRC64, VERSION
 from raftkv.store.rdb.primitives import length, write_string
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
@@ -64,7 +64,9 @@ def payload(value: Any, require: Callable[[int], object] = int, modules: Modules
             require(_PAYLOAD_COPIES * (checked := size))
         body.write(part)
     require(_PAYLOAD_COPIES * size)
-    return with_footer(body.getvalue(), value_type_of(value).rdb_version)
+    body.write(value_type_of(value).rdb_version.to_bytes(2, "little"))
+    body.write(int(CRC64.calc(body.getvalue())).to_bytes(_CHECKSUM_BYTES, "little"))
+    return body.getvalue()  # which shares the buffer
 
 
 def long_payload(value: Any, modules: Modules) -> LongPart:
