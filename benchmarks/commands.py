@@ -62,7 +62,7 @@ ZADD @scores -5 first; ZREMRANGEBYSCORE @scores -inf (0 | ZSCAN @scores 0 COUNT 
 XADD @events MAXLEN ~ 500 * kind click | XRANGE @stream ? + COUNT 5 | XLEN @stream
 XADD @jobs ?-* job 1; XREADGROUP GROUP workers w COUNT 1 STREAMS @jobs >; XACK @jobs workers ?-0
 XREAD COUNT 5 BLOCK 100 STREAMS @stream 0 | XINFO STREAM @stream | MEMORY USAGE @user:? | OBJECT ENCODING @hash
-GEOPOS @places e? | GEOSEARCH @places FROMMEMBER e? BYRADIUS 150 m ASC
+GEOPOS @places e? | GEOSEARCH @places FROMMEMBER e? BYRADIUS 150 m ASC | MEMORY USAGE @stream
 MULTI; HSET @order:? state paid; PEXPIRE @order:? 600000; EXEC | PUBLISH news e? | PING
 EVALSHA {hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest()} 1 @quota:? 1
 """

@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.fast import describe_pending
-from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
+from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows, row_prefixes
 from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined, pack_generated
 from raftkv.util.undo import Journaled
@@ -196,8 +196,10 @@ class Group(Journaled, unsaved=["_claim_index"]):
             elif _ALL_CONSUMERS not in before:  # a dict cannot put a key back in its place
                 before[_ALL_CONSUMERS] = [one for one in self.consumers.values() if before.get(one, ()) is not None]
         del self.consumers[name], self._by_number[gone.number]
-        ids, gone.pending = list(gone.pending.rows()), IdRows(ID_BYTES)
-        return len(self._remove_rows(ids))
+        owned, gone.pending = gone.pending, IdRows(ID_BYTES)
+        for run in owned.split():
+            self._remove_rows(row_prefixes(run, 0, len(run) // ID_BYTES, ID_BYTES, ID_BYTES))
+        return len(owned)
 
     # ------------------------------------------------------------ pending entries
     def __len__(self) -> int:
@@ -299,28 +301,33 @@ class Group(Journaled, unsaved=["_claim_index"]):
             owner.pending.pop(entry_id)
         return True
 
-    def pending_among(self, ids: Sequence[bytes]) -> set[bytes]:
-        """Return those of the sorted IDs that are pending."""
-        return self._pending.among(ids)
+    def not_pending(self, ids: Sequence[bytes]) -> list[bytes]:
+        """Return those of the sorted IDs that are not pending."""
+        return self._pending.missing(ids)
 
     def acknowledge_all(self, ids: Sequence[bytes]) -> None:
         """Remove those of the sorted IDs from the PEL that are in it."""
+        rows = self._remove_rows(ids)
+        # Neighbours often have the same owner, and then no row needs decoding.
+        first = self._by_number.get(_PENDING_ROW.unpack_from(rows)[-1]) if rows else None
+        if first is not None and len(first.pending.remove_all(ids)) // ID_BYTES == len(rows) // _PENDING_BYTES:
+            return
         by_owner: dict[int, list[bytes]] = {}
-        for entry_id, time_field, _, number in _PENDING_ROW.iter_unpack(b"".join(self._remove_rows(ids))):
+        for entry_id, time_field, _, number in _PENDING_ROW.iter_unpack(rows):
             if not time_field & _RELEASED:
                 by_owner.setdefault(number, []).append(entry_id)
         for number, owned in by_owner.items():
             self._by_number[number].pending.remove_all(owned)
 
-    def _remove_rows(self, ids: Sequence[bytes]) -> list[bytes]:
+    def _remove_rows(self, ids: Sequence[bytes]) -> bytearray:
         rows = self._pending.remove_all(ids)
         if self._before is not None:
-            for row in rows:
-                self._before.setdefault(row[:ID_BYTES], row[ID_BYTES:])
-                self._forget_if_new(row[:ID_BYTES])
+            for entry_id, *rest in _PENDING_ROW.iter_unpack(rows):
+                self._before.setdefault(entry_id, _PENDING.pack(*rest))
+                self._forget_if_new(entry_id)
         if self._claim_index is not None:
-            for row in rows:
-                self._claim_index.pop(_claim_key(row[:ID_BYTES], _PENDING.unpack_from(row, ID_BYTES)[0]))
+            for entry_id, time_field, _, _ in _PENDING_ROW.iter_unpack(rows):
+                self._claim_index.pop(_claim_key(entry_id, time_field))
         return rows
 
     # ------------------------------------------------------------ claim index

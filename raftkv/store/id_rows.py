@@ -8,6 +8,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cache
+from itertools import compress, filterfalse
+from operator import not_
 from struct import Struct
 from typing import Final
 
@@ -30,7 +32,7 @@ def _prefixes(size: int, width: int, count: int) -> Struct:
     return Struct(f"{size}s{width - size}x" * count)
 
 
-def row_prefixes(rows: bytearray, start: int, count: int, width: int, size: int) -> Sequence[bytes]:
+def row_prefixes(rows: bytes | bytearray, start: int, count: int, width: int, size: int) -> Sequence[bytes]:
     """Return the first ``size`` bytes of each of ``count`` rows, from offset ``start`` on."""
     found: list[bytes] = []
     for done in range(0, count, _UNPACKED_ROWS):
@@ -133,35 +135,41 @@ class IdRows:
         """Remove a row; False if there is none."""
         return self.pop(entry_id) is not None
 
-    def _spans(self, ids: Sequence[bytes]) -> Iterator[tuple[int, int, int]]:
-        """Yield (chunk number, offset, number of rows) for the parts of chunks that may hold any of the sorted IDs."""
+    def _spans(self, ids: Sequence[bytes]) -> Iterator[tuple[int, int, Sequence[bytes], Sequence[bytes]]]:
+        """Yield each part of a chunk that may hold any of the sorted IDs: (chunk number, offset, its IDs, those sought)."""
         at = 0
-        while at < len(ids):
+        while (first := at) < len(ids):
             number, start, _ = self._locate(ids[at])
-            is_last = number + 1 == len(self._chunks)
+            chunk, is_last = self._chunks[number], number + 1 == len(self._chunks)
             at = len(ids) if is_last else bisect_left(ids, bytes(self._chunks[number + 1][: self._id_bytes]), at + 1)
-            _, stop, found = self._locate(ids[at - 1])
-            yield number, start, (stop - start) // self.width + found
+            count = count_rows_below(chunk, start, self.width, ids[at - 1])
+            count += chunk.startswith(ids[at - 1], start + count * self.width)
+            yield number, start, row_prefixes(chunk, start, count, self.width, self._id_bytes), ids[first:at]
 
-    def among(self, ids: Sequence[bytes]) -> set[bytes]:
-        """Return those of the sorted IDs that have a row."""
-        near: set[bytes] = set()
-        for number, start, count in self._spans(ids):
-            near.update(row_prefixes(self._chunks[number], start, count, self.width, self._id_bytes))
-        return near.intersection(ids)
+    def missing(self, ids: Sequence[bytes]) -> list[bytes]:
+        """Return those of the sorted IDs that have no row."""
+        found: list[bytes] = []
+        for _, _, present, sought in self._spans(ids):
+            if present != sought:
+                found += filterfalse(set(present).__contains__, sought)
+        return found
 
-    def remove_all(self, ids: Sequence[bytes]) -> list[bytes]:
-        """Remove the rows of the sorted IDs, and return them."""
-        wanted, size, removed = set(ids), self._id_bytes, list[bytes]()
-        for number, start, count in self._spans(ids):
-            chunk = self._chunks[number]
-            rows = row_prefixes(chunk, start, count, self.width, self.width)
-            kept = [row for row in rows if row[:size] not in wanted]
-            removed += [row for row in rows if row[:size] in wanted] if kept else rows
-            chunk[start : start + count * self.width] = b"".join(kept)
-            self._count -= count - len(kept)
+    def remove_all(self, ids: Sequence[bytes]) -> bytearray:
+        """Remove the rows of the sorted IDs, and return them concatenated."""
+        removed = bytearray()
+        for number, start, present, sought in self._spans(ids):
+            chunk, span = self._chunks[number], slice(start, start + len(present) * self.width)
+            if present == sought:
+                removed += chunk[span]
+                del chunk[span]
+            else:
+                rows = row_prefixes(chunk, start, len(present), self.width, self.width)
+                is_sought = [*map(set(sought).__contains__, present)]
+                removed += b"".join(compress(rows, is_sought))
+                chunk[span] = b"".join(compress(rows, map(not_, is_sought)))
             if not chunk and len(self._chunks) > 1:
                 del self._chunks[number]
+        self._count -= len(removed) // self.width
         return removed
 
     def rows(self, start: bytes = FIRST) -> Iterator[bytes]:

@@ -21,7 +21,7 @@ are therefore part of the value: two streams with the same entries may differ in
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -278,10 +278,11 @@ class Block(NamedTuple):
     def remove_all(self, positions: Sequence[int]) -> None:
         """Remove the entries at ascending positions, one run of neighbours at a time."""
         stop = len(positions)
-        for at in reversed(range(stop)):
-            if not at or positions[at - 1] + 1 < positions[at]:
-                self.remove(positions[at], positions[stop - 1] + 1)
-                stop = at
+        while stop:
+            # Within a run, a position and its index differ by the same amount.
+            at = bisect_left(range(stop), positions[stop - 1] - stop + 1, key=lambda at: positions[at] - at)
+            self.remove(positions[at], positions[stop - 1] + 1)
+            stop = at
 
 
 class SealedBlock(NamedTuple):
@@ -391,14 +392,19 @@ class Stream:
         return (block.opened() for block in self.blocks)
 
     def measure(self, samples: int) -> int:
-        """Return the bytes that the stream uses in this process, extrapolated from ``samples`` blocks (0 for all)."""
-        blocks = self.blocks[:: len(self.blocks) // samples + 1] if samples else self.blocks
-        size, fields = 0, None
-        for block in blocks:
-            size += block.measure()
+        """Return the bytes that the stream uses in this process, extrapolated from ``samples`` blocks (0 for all).
+
+        The first and the last block count only for themselves, because they may be open and then are far larger.
+        """
+        last = len(self.blocks) - 1
+        step = (last - 2) // samples + 1 if samples and last > 1 else 1
+        size, fields, at = 8 * len(self.blocks), None, 0
+        while at <= last:
+            block, times = self.blocks[at], 1 if at in (0, last) else step if at + step < last else last - at
+            size += times * block.measure()
             if block.fields is not fields:  # neighbours may share them
-                size += getsizeof(fields := block.fields) + weigh(fields)
-        size = size and size * len(self.blocks) // len(blocks) + 8 * len(self.blocks)
+                size += times * (getsizeof(fields := block.fields) + weigh(fields))
+            at += times
         return _STREAM_BYTES + size + sum(map(Group.memory, self.groups.values()))
 
     def memory(self) -> int:
@@ -754,14 +760,12 @@ class Stream:
                 self._drop_blocks(number, number + 1)
         return removed, examined
 
-    def _unreferenced(self, ids: Sequence[Id]) -> list[int]:
+    def _unreferenced(self, ids: Sequence[Id]) -> Sequence[int]:
         """Return the positions of the sorted IDs that are pending in no group."""
-        pending: set[Id] = set()
+        free = ids
         for group in self.groups.values():
-            pending |= group.pending_among(ids)
-            if len(pending) == len(ids):
-                return []
-        return [at for at, entry_id in enumerate(ids) if entry_id not in pending]
+            free = group.not_pending(free)
+        return range(len(ids)) if len(free) == len(ids) else [bisect_left(ids, entry_id) for entry_id in free]
 
     def _trim(self, blocks: int, entries: int) -> int:
         """Remove the oldest ``blocks`` blocks, and then the oldest ``entries`` entries of the next block. Return the

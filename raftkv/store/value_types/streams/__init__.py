@@ -30,7 +30,7 @@ from raftkv.util.undo import UndoLog
 from raftkv.versions import V2, V8
 
 _PENDING_BYTES: Final = 56
-_SAMPLED_BLOCKS_MAX: Final = 16
+_SAMPLED_BLOCKS_MAX: Final = 4
 """Blocks are similar in size, so more samples would add time rather than accuracy."""
 
 
