@@ -32,20 +32,16 @@ _OBJECT_BYTES: Final = 48
 class _Cursor:
     user: str
     total: int
-    results: list[Reply]
-    """The unread results, last first."""
+    results: list[bytes]
+    """The unread results, last first. Each stays encoded, so that taking them from a child does not stall the node."""
     page_size: int
     idle_s: float
     expires_at: float
     size: int
 
 
-def _size_of(reply: Reply) -> int:
-    if isinstance(reply, bytes):
-        return _OBJECT_BYTES + len(reply)
-    if isinstance(reply, dict):
-        return 4 * _OBJECT_BYTES + sum(map(_size_of, reply.values())) + _OBJECT_BYTES * len(reply)
-    return _OBJECT_BYTES + (sum(map(_size_of, reply)) if isinstance(reply, list) else 0)
+def _size_of(results: list[bytes]) -> int:
+    return _OBJECT_BYTES * len(results) + sum(map(len, results))
 
 
 class Cursors(Component):
@@ -80,7 +76,8 @@ class Cursors(Component):
         """Keep results, and return the ID of their cursor. Raises CommandError."""
         while (number := secrets.randbits(_ID_BITS)) in self._cursors or not number:
             pass
-        self._keep(number, _Cursor(user, total, results[::-1], page_size, idle_ms / 1000, 0.0, _size_of(results)))
+        encoded = [*map(encode_msgpack, reversed(results))]
+        self._keep(number, _Cursor(user, total, encoded, page_size, idle_ms / 1000, 0.0, _size_of(encoded)))
         return number
 
     def export(self, numbers: tuple[int, ...]) -> bytes:
@@ -124,12 +121,12 @@ class Cursors(Component):
         cursor.page_size, cursor.expires_at = page_size or cursor.page_size, self.monotonic() + cursor.idle_s
         page = cursor.results[: -cursor.page_size - 1 : -1]
         del cursor.results[-len(page) :]
-        freed = sum(map(_size_of, page))
+        freed = _size_of(page)
         cursor.size -= freed
         self._memory.cursor_bytes -= freed
         if not cursor.results:
             self.discard_cursor(number)
-        return cursor.total, page, number if cursor.results else 0
+        return cursor.total, [*map(msgspec.msgpack.decode, page)], number if cursor.results else 0
 
     def delete(self, user: str, number: int) -> None:
         """Delete a cursor. Raises CommandError."""
