@@ -19,6 +19,7 @@ from raftkv.documents import pieces, text
 from raftkv.errors import CommandError
 from raftkv.fast import adopt_json, release_json
 from raftkv.fast.containers.json_trees import block, shallow_size
+from raftkv.util import preload
 from raftkv.util.undo import Journaled, UndoLog, undo
 
 SHORT_BYTES_MAX: Final = 1024
@@ -29,6 +30,8 @@ _TEXT, _TREE = b"t", b"T"
 _DOCUMENT_BYTES, _TREE_BYTES = 48, 240
 _SMALL_BYTES: Final = 16 * 1024
 """A tree with no more memory has a text of at most 2 MiB, however often its names repeat."""
+_UNCOUNTED: Final = frozenset({int, float, bool, type(None)})
+"""The types whose values hold no strings or names for a tree to count."""
 _STEP_BYTES: Final = 250
 """The memory of a logged edit, without the value that it removed."""
 
@@ -132,7 +135,13 @@ class _Tree(Journaled):
         self._apply(edit, self._adopt)
 
     def _apply(self, edit: Edit, adopt: Callable[[Any], Any]) -> None:
-        old, before = edit.current_value(), shallow_size(edit.container)
+        old = edit.current_value()
+        if type(old) in _UNCOUNTED and type(edit.value) in _UNCOUNTED:
+            edit.container[edit.step] = edit.value
+            self._bytes += shallow_size(edit.value) - (size := shallow_size(old))
+            self.logged_bytes += 0 if self._before is None else size
+            return
+        before = shallow_size(edit.container)
         if type(edit.step) is slice:
             edit.put([adopt(item) for item in edit.value])
             for item in old:
@@ -212,6 +221,7 @@ class Document:
 
     def __init__(self, form: bytes | _Tree) -> None:
         self._form = form
+        preload.wanted.add("raftkv.documents.syntax")
 
     @classmethod
     def of(cls, root: Any, parsed_bytes: int = 0) -> Document:

@@ -166,12 +166,15 @@ class PathEvaluator:
 
     def _containers(self, locations: list[Location]) -> list[Location]:
         """Return all arrays and objects at or below the given locations."""
-        found, stack = [], locations[::-1]
+        found, stack = [], [location for location in reversed(locations) if type(location.value) in (dict, list)]
         while stack:
-            location = stack.pop()
-            if type(location.value) in (dict, list):
-                found.append(location)
-                stack += reversed(self._select(location, None))
+            found.append(location := stack.pop())
+            value, depth = location.value, location.depth + 1
+            self._work.spend(len(value))
+            for step in reversed(value if type(value) is dict else range(len(value))):
+                if type(child := value[step]) is not dict and type(child) is not list:
+                    continue
+                stack.append(Location(child, value, step, depth, location))
         return found
 
     def satisfies(self, test: Expression, location: Location) -> bool:

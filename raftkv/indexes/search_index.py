@@ -16,6 +16,7 @@ from raftkv.indexes.numbering import Numbering
 from raftkv.indexes.schema import parse_number
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.indexes.stemming import LANGUAGES, STEMMED_BYTES_MIN, WORD_BYTES_MAX
+from raftkv.util import preload
 from raftkv.work import UNLIMITED, WorkBudget
 
 DOCUMENT_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -59,6 +60,7 @@ class SearchIndex(Collection):
         self.definition = definition
         self.schema = schema = definition.parse()
         super().__init__(definition.name, schema.prefixes, on_json=schema.on_json)
+        preload.wanted.add("numpy")
         self.numbering = numbering = Numbering()
         self.languages = numbering.column("b", 0) if schema.language_field is not None else None
         """The position in LANGUAGES of each document's language, if a field names it."""

@@ -59,6 +59,7 @@ from raftkv.server.telemetry import (
     read_process_usage,
 )
 from raftkv.server.tls import NodeTls
+from raftkv.util import preload
 from raftkv.util.clock import Clock
 
 if TYPE_CHECKING:
@@ -141,6 +142,7 @@ class ServerNode:
             group,  # after the supervisor, so that clients are closed before the group stops
             YoungGenerationLimit(thread_cpu_clock(), lambda: self.memory.resident_bytes - self.memory.used),
             LazyFreeing(self.clock.monotonic),
+            Periodic(preload.start_imports),
         )
         self._components.attach(group.events)
         self._components.apply_settings(settings)

@@ -38,7 +38,7 @@ MAY_IMPORT: Final = {
     "raftkv.vectors": "errors util",
     "raftkv.geo": "errors fast",
     "raftkv.documents": "errors work fast util",
-    "raftkv.indexes": "errors work fast vectors geo documents",
+    "raftkv.indexes": "errors work util fast vectors geo documents",
     "raftkv.config": "errors util",
     "raftkv.tls": "errors util",
     "raftkv.protocol": "errors util fast",

@@ -214,7 +214,8 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
     old, patch = at.current_value(), at.value
     if type(old) is dict and type(patch) is dict:
         for name, item in patch.items():
-            yield from _merge_edits(Edit(old, name, item, at.depth + 1))
+            edit = Edit(old, name, item, at.depth + 1)
+            yield from _merge_edits(edit) if item is None or type(item) is dict else (edit,)
     elif patch is not None or type(at.container) is not dict:
         yield Edit(at.container, at.step, _without_nulls(patch), at.depth)
     elif old is not ABSENT:
