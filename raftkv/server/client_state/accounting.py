@@ -15,7 +15,7 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast.plain import ClientSocket, ScannedGroup
 from raftkv.machine.batch import TXN, Group
 from raftkv.machine.nested_groups import as_sent
-from raftkv.protocol.parser import parse_commands
+from raftkv.protocol.parser import parse_commands, parse_in_chunks
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import Sampler
 from raftkv.server.client_state.client import CONSOLE_CLIENT_NAME, Client
@@ -77,7 +77,7 @@ class Accounting:
         """
         if request.first is not None and request.first.argv[0] == name:
             return self._cache_stat(name, request.first.command)
-        return self._stat(name, next((argv for argv in request.commands if argv[0] == name), [name]))
+        return self._stat(name, next((argv for argv in _peek(request, request.count) if argv[0] == name), [name]))
 
     def record_requests(self, requests: Sequence[PendingRequest], started: float) -> None:
         """Record the statistics of finished requests that started together.
@@ -118,7 +118,7 @@ class Accounting:
                 self.monitors.finished(client, request.commands, request.database)
         if micros >= self._slowlog.threshold_us >= 0:
             for client, request in islice(_by_client(requests), MAX_SLOWLOG_RECORDS):
-                self._log_slow(client, as_sent(unwrap_script(request.commands[0]))[0], micros)
+                self._log_slow(client, as_sent(unwrap_script(_peek(request, 1)[0]))[0], micros)
 
     def _log_slow(self, client: Client, argv: Argv, micros: int) -> None:
         console = client.name == CONSOLE_CLIENT_NAME
@@ -132,7 +132,7 @@ class Accounting:
                 return
             if request.parsed is None:
                 sampler.charge_parsing(len(request.raw or b""))
-            sampler.offer(request.database, request.commands)
+            sampler.offer(request.database, _peek(request, request.count))
             return
         batch = cast("SharedBatch", request)
         if len(batch.rows) == batch.count:  # one command per row, so only the sampled rows are visited
@@ -274,6 +274,12 @@ def _is_rejection(argv: Argv, error: RaftKVError) -> bool:
 
 def _is_console(socket_state: ClientSocket) -> bool:
     return socket_state.owner is not None and socket_state.owner.client.name == CONSOLE_CLIENT_NAME
+
+
+def _peek(request: PendingRequest, count: int) -> list[Argv]:
+    """Return at least the first ``count`` commands. The pipelines of a whole log entry must not stay parsed at once."""
+    is_plain = request.parsed is None and request.group is None
+    return parse_in_chunks(request.raw, count)[0] if is_plain and request.raw else request.commands
 
 
 def _by_client(requests: Sequence[PendingRequest]) -> Iterator[tuple[Client, PendingRequest]]:

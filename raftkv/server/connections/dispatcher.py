@@ -27,6 +27,7 @@ from raftkv.commands.slots import slots_of
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
+from raftkv.machine.runner import GENERAL_PATH_MAX
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import ARGUMENT_BYTES
@@ -75,6 +76,8 @@ Special: TypeAlias = Callable[[Connection, ResolvedCommand], Reply]
 _NAME: Final = itemgetter(0)
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
 """Commands that are not queued inside MULTI."""
+_WORDS_KEPT_MAX: Final = 24
+"""A pipeline of longer writes waits unparsed. Its objects would fill arenas that Python seldom returns to the system."""
 _UNCONFIRMED_MAX: Final = 256
 _FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH", "ANALYZE", "SUGGEST-TTL"})
 """Server commands that must run on the shard that owns their slot."""
@@ -419,8 +422,10 @@ class Dispatcher:
             request.cached_reads = CachedReads(tracker, client, [first, *map(resolve, sent[1:])])
             request.is_local_read = kind == READ and not self.connection.is_tracked_by_proxy
         request.first, request.mute = first, self.connection.is_next_muted()
-        if raw is None and kind == WRITE and sum(map(len, first.argv)) > SMALL_BYTES:  # keep one copy while it waits
-            request.raw, request.counts = encode_commands(batch), Counter(map(_NAME, sent))
+        is_wordy = len(first.argv) > _WORDS_KEPT_MAX and len(batch) > GENERAL_PATH_MAX and client.rights is None
+        if kind == WRITE and (is_wordy or (raw is None and sum(map(len, first.argv)) > SMALL_BYTES)):
+            # Keep one copy while it waits.
+            request.raw, request.counts = raw or encode_commands(batch), Counter(map(_NAME, sent))
             request.parsed = request.first = None
         self._submit(kind, request)
 

@@ -227,3 +227,15 @@ def test_a_script_in_a_session_is_refused_after_script_debug(node):
     assert refusal.startswith(b"-ERR")
     assert peer.send(f"RAFT.SESSION RUN {'00' * SESSION_ID_BYTES} 1 0 EVAL return 0") == refusal
     assert not node.requests
+
+
+def test_a_pipeline_of_long_writes_is_not_kept_parsed(node, peer):
+    node.account.sampler.enable(True)
+    words = " ".join(map(str, range(100)))
+    peer.send(*(f"RPUSH k{number} {words}" for number in range(10)))
+    (request,) = node.requests
+    assert request.parsed is None
+    request.complete([b":100\r\n" * 10])
+    node.account.record_requests([request], node.account.monotonic() - 60)  # for the sampler and the slow log
+    assert (request.parsed, peer.read()) == (None, b":100\r\n" * 10)
+    assert (0, b"k9") in node.account.sampler.windows.open.keys
