@@ -27,6 +27,8 @@ from raftkv.protocol.encoder import encode_commands
 Command = list[bytes]
 
 CASE_BYTES: Final = 2 * 2**20
+KEY_BYTES: Final = 32
+"""What a key takes in Redis beyond its MEMORY USAGE."""
 SUSPECT_RATIO: Final = 1.7
 SUSPECT_FACTOR: Final = 6
 """How many times as many values the second measurement builds."""
@@ -108,9 +110,14 @@ class Case(NamedTuple):
     def __str__(self) -> str:
         return f"{self.type}, {self.way}, {self.size} of {self.elements}"
 
-    def key_count(self, total_bytes: int) -> int:
-        """Return how many values take at least about ``total_bytes``."""
-        return max(2, total_bytes // (80 + self.size * (3 + len(ELEMENTS[self.elements](self.size)))))
+    def key_count(self, port: int, total_bytes: int) -> int:
+        """Return how many values take about ``total_bytes`` in the Redis at ``port``."""
+        with Connection(LOOPBACK, port, timeout_s=FILL_WITHIN_S) as redis:
+            redis.request("DEL", KEY)
+            _send(port, _pipelines(self.steps(redis.request), [KEY]))
+            usage = redis.request("MEMORY", "USAGE", KEY)
+        assert isinstance(usage, int)
+        return max(2, total_bytes // (KEY_BYTES + usage))
 
     def steps(self, call: Callable[..., object]) -> list[list[Command]]:
         """Return the commands of each step. All keys take a step before any takes the next, which fragments memory."""
@@ -162,14 +169,14 @@ def _send(port: int, pipelines: Iterable[bytes]) -> None:
                     raise BenchError(f"the server replied {replies[replies.find(b'-') :][:200]!r}")
 
 
-def _bytes_each(system: LoadedSystem, chosen: Sequence[Case], total_bytes: int) -> list[float]:
+def _bytes_each(system: LoadedSystem, chosen: Sequence[tuple[Case, int]]) -> list[float]:
     """Return the bytes per key of each case. A part of the first is built beforehand, to fill the server's buffers."""
     found, numbers = [], count()
     with system, Connection(LOOPBACK, port := system.port, timeout_s=FILL_WITHIN_S) as connection:
         (pid,) = system.pids()
         system.wait_quiet()
-        for case, size in [(chosen[0], total_bytes // 4), *((case, total_bytes) for case in chosen)]:
-            keys = [b"key:%08d" % number for number in islice(numbers, case.key_count(size))]
+        for case, key_count in [(chosen[0][0], chosen[0][1] // 4 + 1), *chosen]:
+            keys = [b"key:%08d" % number for number in islice(numbers, key_count)]
             steps, before = case.steps(connection.request), resident_mib(pid)
             _send(port, _pipelines(steps, keys))
             found.append(max(1.0, (resident_mib(pid) - before) * 2**20 / len(keys)))
@@ -178,7 +185,9 @@ def _bytes_each(system: LoadedSystem, chosen: Sequence[Case], total_bytes: int) 
 
 def _measure(run: Run, chosen: Sequence[Case], factor: int) -> dict[Case, tuple[float, float]]:
     total_bytes = factor * CASE_BYTES * run.extent.memory_keys // FULL.memory_keys
-    ours, theirs = (_bytes_each(kind(run.directory), chosen, total_bytes) for kind in (OneNode, Redis8))
+    with Redis8(run.directory) as redis:
+        counted = [(case, case.key_count(redis.port, total_bytes)) for case in chosen]
+    ours, theirs = (_bytes_each(kind(run.directory), counted) for kind in (OneNode, Redis8))
     return dict(zip(chosen, zip(ours, theirs, strict=True), strict=True))
 
 
