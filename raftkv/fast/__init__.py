@@ -45,6 +45,7 @@
 * :func:`read_frames` decodes the common messages between members;
 * :func:`murmur` hashes an element, :func:`register_of` finds its register in a HyperLogLog, and :func:`raise_sketch`
   changes such registers;
+* :func:`sum_counters` merges count-min sketches;
 * :func:`parse_decimal` parses common integers;
 * :func:`interleave` and :func:`decode_score` convert geohashes, and :func:`members_near` selects those in an area.
 
@@ -142,6 +143,7 @@ try:
         split_replies,
         store_entries,
         stream_node,
+        sum_counters,
         total_length,
         unpack_container,
         unpack_parts,
@@ -195,7 +197,7 @@ except ImportError:
     from raftkv.fast.plain_find_cold import find_cold
     from raftkv.fast.plain_key_frames import deadline_frames, key_frames, load_deadlines, load_keys
     from raftkv.fast.plain_key_table import KeyTable, key_slot
-    from raftkv.fast.plain_numbers import decode_score, interleave, members_near, parse_decimal
+    from raftkv.fast.plain_numbers import decode_score, interleave, members_near, parse_decimal, sum_counters
     from raftkv.fast.plain_parts import pack_parts, unpack_parts
     from raftkv.fast.plain_pending import describe_pending
     from raftkv.fast.plain_proxy import advance_replies, describe_commands, merge_replies, split_by_shard
@@ -291,6 +293,7 @@ __all__ = [
     "split_replies",
     "store_entries",
     "stream_node",
+    "sum_counters",
     "total_length",
     "unpack_container",
     "unpack_parts",

@@ -74,6 +74,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("read_frames", read_frames, METH_FASTCALL),
     METHOD("murmur", murmur, METH_VARARGS),
     METHOD("register_of", register_of, METH_O),
+    METHOD("sum_counters", sum_counters, METH_VARARGS),
     METHOD("raise_sketch", raise_sketch, METH_FASTCALL),
     METHOD("interleave", interleave, METH_FASTCALL),
     METHOD("members_near", members_near, METH_VARARGS),

@@ -55,6 +55,7 @@ from raftkv.fast.plain_numbers import decode_score as decode_score
 from raftkv.fast.plain_numbers import interleave as interleave
 from raftkv.fast.plain_numbers import members_near as members_near
 from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
+from raftkv.fast.plain_numbers import sum_counters as sum_counters
 from raftkv.fast.plain_parts import pack_parts as pack_parts
 from raftkv.fast.plain_parts import unpack_parts as unpack_parts
 from raftkv.fast.plain_pending import describe_pending as describe_pending

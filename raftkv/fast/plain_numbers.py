@@ -58,3 +58,18 @@ def members_near(
         for rank, (member, score) in enumerate(zset.slice(start, stop), start)
         if 0 <= score < 1 << 63 and south <= int(score) & EVEN_BITS <= north and west <= int(score) & ~EVEN_BITS <= east
     ]
+
+
+def sum_counters(count: int, sources: list[tuple[bytes | bytearray, int]], /) -> bytes:
+    """Return the weighted sum of arrays of ``count`` unsigned 32-bit counters. Raises OverflowError if it has no such form.
+
+    The C version requires that the absolute weights add up to less than 2**31.
+    """
+    import numpy as np
+
+    sums = np.zeros(count, np.int64 if sum(abs(weight) for _, weight in sources) < 2**31 else object)
+    for counters, weight in sources:
+        sums += np.frombuffer(counters, "<u4").astype(sums.dtype) * weight
+    if sums.min() < 0 or sums.max() >> 32:
+        raise OverflowError("a counter is out of range")
+    return sums.astype("<u4").tobytes()

@@ -6,6 +6,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final, Self
 
+from raftkv.fast import plain_numbers, sum_counters
 from raftkv.store.probabilistic.hashing import row_hashes
 from raftkv.store.probabilistic.pages import OFFSET_MASK, PAGE_BITS, PAGE_BYTES, Pages
 from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, require
@@ -68,19 +69,14 @@ class CountMinSketch(Sketch):
 
         Raises OverflowError if a counter would be out of range, or CommandError, with nothing changed.
         """
-        import numpy as np
-
         fits_64_bits = sum(abs(weight) for _, weight in sources) < 2**31
         work.spend((len(sources) + 2) * (50 + self.width * self.depth // (32 if fits_64_bits else 1)))
         total = sum(source.total * weight for source, weight in sources)
         if not 0 <= total <= TOTAL_MAX:
             raise OverflowError
         merged = Pages(self.tables[0].size)
+        add = sum_counters if fits_64_bits else plain_numbers.sum_counters
         for number, page in enumerate(merged.pages):
-            sums = np.zeros(len(page) // COUNTER.size, np.int64 if fits_64_bits else object)
-            for source, weight in sources:
-                sums += np.frombuffer(source.tables[0].pages[number], "<u4").astype(sums.dtype) * weight
-            if sums.min() < 0 or sums.max() > COUNTER_MAX:
-                raise OverflowError
-            merged.write(number * PAGE_BYTES, sums.astype("<u4").tobytes())
+            pages = [(source.tables[0].pages[number], weight) for source, weight in sources]
+            merged.write(number * PAGE_BYTES, add(len(page) // COUNTER.size, pages))
         self.tables, self.total = [merged], total
