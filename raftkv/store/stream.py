@@ -372,9 +372,9 @@ class Stream:
         self._saved: _Saved | None = None
 
     def copy(self) -> Stream:
-        """Return an independent stream with the same contents."""
+        """Return an independent stream with the same contents. Its blocks stay sealed until they change."""
         stream = Stream()
-        stream.blocks = [block.copy() for block in self.blocks]
+        stream.blocks = [(block.sealed() if isinstance(block, Block) else block).copy() for block in self.blocks]
         stream._counts = self._counts.copy()
         stream.deleted_id = self.deleted_id
         stream.groups = {name: group.copy() for name, group in self.groups.items()}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from contextlib import suppress
+from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -220,3 +221,26 @@ def test_eventual_databases_refuse_streams(row):
 
 def test_ids_are_formatted_as_in_redis():
     assert id_text(ID_MAX) == b"18446744073709551615-18446744073709551615"
+
+
+# ------------------------------------------------------------------ copies
+@pytest.mark.parametrize("size", [3, BLOCK_ENTRIES, BLOCK_ENTRIES + 3])
+@pytest.mark.parametrize(
+    "row", ["XADD c * f v", "XADD c MAXLEN 2 * g v", "XDEL c 2", "XTRIM c MAXLEN 1", "XTRIM c MAXLEN ~ 0"]
+)
+def test_a_copy_changes_alike_on_a_replica_that_loaded_it_from_a_snapshot(size, row):
+    live, loaded = StateMachine(), StateMachine()
+    for index, step in enumerate([*(f"XADD s {ms + 1} f v" for ms in range(size)), "COPY s c"], 1):
+        run(live, index, 1000, step)
+    loaded.load(live.dump())
+    source = live.keyspace[0].get(b"s").pack()
+
+    def outcome(machine, step):
+        context, raw = machine.read_context(1000, Random(0)), encode_command(step.encode().split())
+        replies = machine.runner.run_encoded(context, raw, 1, 2, 1 << 20, writes=True).replies
+        copy = machine.keyspace[0].get(b"c")
+        return replies, list(copy.digest_parts()), STREAM.estimate_memory(copy, 0)
+
+    for step in ("XRANGE c - +", row, "XADD c * f w", "XINFO STREAM c FULL"):
+        assert outcome(live, step) == outcome(loaded, step)
+    assert live.keyspace[0].get(b"s").pack() == source != live.keyspace[0].get(b"c").pack()

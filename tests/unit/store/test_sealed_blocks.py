@@ -206,3 +206,8 @@ def test_measured_memory_is_near_what_is_allocated():
         assert STREAM.measure_memory(stream, 0) == pytest.approx(tracemalloc.get_traced_memory()[0], rel=0.1)
     finally:
         tracemalloc.stop()
+
+
+@needs_c
+def test_the_copy_of_a_short_stream_is_compact():
+    assert stream_of(64).copy().measure(0) < 32 * 64
