@@ -18,6 +18,8 @@ from raftkv.util.undo import Journaled, UndoLog
 
 DEADLINE_MAX_MS: Final = (1 << 46) - 1
 """The latest field deadline that Redis accepts, in the year 4199."""
+_PACKED_MAX: Final = 512
+"""The most deadlines that the C extension keeps without an index."""
 
 
 class _Deadlines(Mapping[bytes, int]):
@@ -52,18 +54,27 @@ class ExpiringHash(Journaled):
     Callers may add fields to ``fields`` and change their values. All other changes must go through the methods.
     """
 
-    __slots__ = ("_order", "fields")
+    __slots__ = ("_first_ms", "_order", "fields")
 
     def __init__(self, fields: HashValue, deadlines: dict[bytes, int]) -> None:
         super().__init__()
         self.fields = fields
-        self._order = ZSet(deadlines)
+        self._order = ZSet.queue(deadlines)
         """The fields that have a deadline, ordered by (deadline, name). A score holds a deadline exactly."""
+        self._first_ms = 0
+        """The earliest deadline, or 0 if it has to be found. Each read needs it, and a packed set is scanned for it."""
 
     @property
     def deadlines(self) -> Mapping[bytes, int]:
         """The deadline of each field that has one, in ms since the epoch."""
         return _Deadlines(self._order)
+
+    def deadlines_for_walk(self) -> Mapping[bytes, int]:
+        """Like ``deadlines``, for looking up every field. Packed ones are copied, or each lookup would scan them."""
+        if len(self._order) > _PACKED_MAX:
+            return self.deadlines
+        scores = self._order.scores
+        return dict(zip(scores, map(int, scores.values()), strict=True))
 
     def memory(self, samples: int) -> int:
         """Return the bytes of the fields and the deadlines in this process."""
@@ -98,7 +109,9 @@ class ExpiringHash(Journaled):
             else:
                 self.set_deadline([name], at_ms)
 
-    def _log_removal(self, name: bytes, at_ms: float) -> None:
+    def _note_removal(self, name: bytes, at_ms: float) -> None:
+        if at_ms == self._first_ms:
+            self._first_ms = 0
         if self._before is not None:
             self._before.setdefault(name, int(at_ms))
             self._forget_if_new(name)
@@ -107,11 +120,13 @@ class ExpiringHash(Journaled):
     @property
     def first_ms(self) -> int:
         """The earliest deadline."""
-        return int(self._order.at(0)[1])
+        if not self._first_ms:
+            self._first_ms = int(self._order.at(0)[1])
+        return self._first_ms
 
     def count_expired(self, now_ms: int) -> int:
         """Return the number of fields that have expired by ``now_ms``."""
-        return self._order.count_up_to(now_ms)
+        return 0 if 0 <= now_ms < self._first_ms else self._order.count_up_to(now_ms)
 
     def last_expiry_ms(self, now_ms: int) -> int:
         """Return the latest deadline that is not after ``now_ms``. Some field must have expired."""
@@ -126,7 +141,7 @@ class ExpiringHash(Journaled):
         count = min(self.count_expired(now_ms), limit)
         for name, at_ms in self._order.pop_span(0, count):
             self.fields.pop(name)
-            self._log_removal(name, at_ms)
+            self._note_removal(name, at_ms)
         return count
 
     def without_expired(self, now_ms: int) -> ExpiringHash | HashValue:
@@ -143,14 +158,15 @@ class ExpiringHash(Journaled):
         for name in names:
             if self._before is not None:
                 self._before.setdefault(name, self.deadlines.get(name))
-            self._order.add(name, at_ms)
+            if not self._order.add(name, at_ms) or at_ms < self._first_ms:
+                self._first_ms = 0
 
     def persist(self, names: Iterable[bytes]) -> None:
         """Remove the deadlines of those fields that have one."""
         for name in names:
             if (at_ms := self._order.score(name)) is not None:
                 self._order.remove(name)
-                self._log_removal(name, at_ms)
+                self._note_removal(name, at_ms)
 
     def remove(self, names: Collection[bytes]) -> None:
         """Remove those fields that exist."""

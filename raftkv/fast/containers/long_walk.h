@@ -12,7 +12,7 @@ typedef struct {
 
 static inline void long_walk_from(LongWalk *walk, const Table *table, Order order, size_t start, size_t stop)
 {
-    walk_from(&walk->walk, table, order, start);
+    walk_between(&walk->walk, table, order, start, stop);
     if ((walk->unfetched = table->is_indexed && stop > start + 2 * ROWS_AHEAD ? stop - start - ROWS_AHEAD : 0))
         walk_from(&walk->ahead, table, order, start + ROWS_AHEAD);
 }

@@ -47,13 +47,18 @@ static inline Element score_element(double score, char bytes[SCORE_BYTES])
     return (Element){bytes, size, NULL};
 }
 
+static inline uint64_t big_word(const uint8_t *at) { return (uint32_t)at[0] << 24 | at[1] << 16 | at[2] << 8 | at[3]; }
+
 inline double row_score(const uint8_t *row)
 {
     const uint8_t *value = row + encoded_size(row);
     uint64_t bits = 0;
     double score;
-    for (int i = 0; i < value[0]; i++)
-        bits |= (uint64_t)value[1 + i] << (56 - 8 * i);
+    if (value[0] >= 4) /* two loads that may overlap */
+        bits = big_word(value + 1) << 32 | big_word(value + value[0] - 3) << (64 - 8 * value[0]);
+    else
+        for (int i = 0; i < value[0]; i++)
+            bits |= (uint64_t)value[1 + i] << (56 - 8 * i);
     memcpy(&score, &bits, sizeof score);
     return score;
 }
@@ -120,14 +125,14 @@ size_t table_rank(const Table *table, uint64_t key, Element name)
 }
 
 /* ---------------------------------------------------------------- iteration */
-/* A binary insertion sort, because rows often arrive in the order of their scores. */
-static void sort_packed(const Table *table, const uint8_t **sorted)
+/* Sort the lowest `wanted` rows, by binary insertion because rows often arrive in the order of their scores. */
+static void sort_packed(const Table *table, const uint8_t **sorted, size_t wanted)
 {
-    uint64_t keys[PACKED_SCORES_MAX];
+    uint64_t keys[PACKED_ROWS_MAX];
     const uint8_t *row = table->rows;
-    for (size_t count = 0; count < table->count; count++, row += row_size(table, row)) {
+    for (size_t seen = 0; seen < table->count; seen++, row += row_size(table, row)) {
         uint64_t key = score_key(row_score(row));
-        size_t low = count && keys[count - 1] < key ? count : 0, high = count;
+        size_t count = Py_MIN(seen, wanted), low = count && keys[count - 1] < key ? count : 0, high = count;
         while (low < high) {
             size_t middle = (low + high) / 2;
             if (keys[middle] != key ? keys[middle] < key : compare_elements(decode_element(sorted[middle]), decode_element(row)) < 0)
@@ -144,7 +149,7 @@ static void sort_packed(const Table *table, const uint8_t **sorted)
     }
 }
 
-void walk_from(Walk *walk, const Table *table, Order order, size_t rank)
+void walk_between(Walk *walk, const Table *table, Order order, size_t rank, size_t stop)
 {
     const Indexes *indexes = indexes_of(table);
     walk->table = table;
@@ -156,7 +161,7 @@ void walk_from(Walk *walk, const Table *table, Order order, size_t rank)
     else if (table->is_indexed)
         tree_seek(order == BY_ORDER ? &indexes->by_order : order == BY_SCORE ? &indexes->by_score : &indexes->by_name, rank, &walk->path);
     else if (order == BY_SCORE)
-        sort_packed(table, walk->sorted);
+        sort_packed(table, walk->sorted, stop);
     else if (!table->width)
         while (rank--)
             walk->row += row_size(table, walk->row);
@@ -366,11 +371,6 @@ static int convert_table(Table *table, int to_indexed)
     table->size = converted.size;
     table->is_indexed = converted.is_indexed;
     return 1;
-}
-
-static inline uint32_t packed_rows_max(const Table *table)
-{
-    return table->kind == HASH_TABLE ? PACKED_ROWS_MAX : table->kind == SET_TABLE ? PACKED_MEMBERS_MAX : PACKED_SCORES_MAX;
 }
 
 static inline int takes_integer(const Table *table)

@@ -40,6 +40,7 @@ typedef struct {
     uint16_t size; /* of the packed rows */
     uint8_t kind;
     uint8_t is_indexed : 1, had_references : 1; /* the latter never with a width */
+    uint8_t is_queue : 1; /* a sorted set that is seldom ranked beyond its first rows, so it stays packed like a hash */
     uint8_t width : 4; /* the bytes per row of a set of integers, which is never empty; otherwise 0 */
 } Table;
 
@@ -52,6 +53,11 @@ typedef struct {
 } Place;
 
 static inline Indexes *indexes_of(const Table *table) { return (Indexes *)table->rows; }
+
+static inline uint32_t packed_rows_max(const Table *table)
+{
+    return table->kind == HASH_TABLE || table->is_queue ? PACKED_ROWS_MAX : table->kind == SET_TABLE ? PACKED_MEMBERS_MAX : PACKED_SCORES_MAX;
+}
 
 /* ---------------------------------------------------------------- CRC-32, as in zlib, four bytes at a time */
 void crc32_init(void);
@@ -89,19 +95,22 @@ typedef struct {
     size_t rank;
     union {
         Path path;
-        const uint8_t *sorted[PACKED_SCORES_MAX];
+        const uint8_t *sorted[PACKED_ROWS_MAX];
         uint8_t spelled[LINE_MAX_BYTES];
     };
 } Walk;
 
-void walk_from(Walk *walk, const Table *table, Order order, size_t rank);
+/* Begin a walk that ends before the rank `stop`. */
+void walk_between(Walk *walk, const Table *table, Order order, size_t rank, size_t stop);
+
+static inline void walk_from(Walk *walk, const Table *table, Order order, size_t rank) { walk_between(walk, table, order, rank, table->count); }
 
 /* Return the next row, which must exist. That of a set is valid only until the next step. */
 const uint8_t *walk_next(Walk *walk);
 
 static inline const uint8_t *row_at(Walk *walk, const Table *table, Order order, size_t rank)
 {
-    walk_from(walk, table, order, rank);
+    walk_between(walk, table, order, rank, rank + 1);
     return walk_next(walk);
 }
 

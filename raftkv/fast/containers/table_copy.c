@@ -86,6 +86,7 @@ static int copy_indexed(Table *copy, const Table *source)
 
 int copy_rows(Table *copy, const Table *source, int detach)
 {
+    copy->is_queue = source->is_queue;
     if (!source->count)
         return 1;
     copy->had_references = source->had_references;

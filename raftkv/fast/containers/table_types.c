@@ -417,6 +417,17 @@ static PyObject *ZSet_add(Table *self, PyObject *const *args, Py_ssize_t nargs)
     return has_arguments(nargs, 2, 2) ? bool_unless_failed(put_objects(self, args[0], args[1])) : NULL;
 }
 
+static PyObject *ZSet_queue(PyTypeObject *type, PyObject *scores)
+{
+    PyObject *self = Table_new(type, NULL, NULL);
+    if (!self)
+        return NULL;
+    ((Table *)self)->is_queue = 1;
+    if (update_table(self, scores) < 0)
+        Py_CLEAR(self);
+    return self;
+}
+
 static PyObject *ZSet_score(PyObject *self, PyObject *member) { return Mapping_get(self, &member, 1); }
 
 static PyObject *ZSet_iter(PyObject *self) { return iterate_rows(self, ROW_NAMES | ROWS_SORTED); }
@@ -508,6 +519,7 @@ static PyMethodDef ZSET_METHODS[] = {
     METHOD("members", ZSet_members, METH_FASTCALL),
     METHOD("pop_span", ZSet_pop_span, METH_FASTCALL),
     METHOD("popitem", Table_popitem, METH_NOARGS),
+    METHOD("queue", ZSet_queue, METH_O | METH_CLASS),
     METHOD("rank", ZSet_rank, METH_O),
     METHOD("remove", Table_remove, METH_O),
     METHOD("remove_span", ZSet_remove_span, METH_FASTCALL),

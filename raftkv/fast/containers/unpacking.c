@@ -165,7 +165,7 @@ static int pack_strings(Table *table, Input input)
 {
     uint8_t rows[PACKED_BYTES_MAX + ROW_BYTES_MAX];
     size_t count = input.left, size = 0, added = 1;
-    if (count > (table->kind == HASH_TABLE ? PACKED_ROWS_MAX : table->kind == SET_TABLE ? PACKED_MEMBERS_MAX : PACKED_SCORES_MAX))
+    if (count > packed_rows_max(table))
         return 1;
     while (added && input.left && size <= PACKED_BYTES_MAX)
         size += added = encode_next_row(table, &input, rows + size);

@@ -272,6 +272,11 @@ class ZSet:
         """Create a sorted set in which no member repeats. The C type builds it faster than its constructor."""
         return cls(pairs)
 
+    @classmethod
+    def queue(cls, scores: Mapping[bytes, float], /) -> ZSet:
+        """Create a sorted set that is seldom ranked beyond its first members. The C type keeps it packed for longer."""
+        return cls(scores)
+
     def memory(self, samples: int) -> int:
         """Return the bytes in use, extrapolated from ``samples`` members (0 for all)."""
         containers = [self, self._scores, *(() if self._index is None else self._index.containers())]

@@ -64,7 +64,7 @@ def _read_valkey(reader: Reader) -> Iterator[_Field]:
 
 
 def _packed_deadlines(value: ExpiringHash) -> Iterator[bytes]:
-    return map(_TIME.pack, map(value.deadlines.get, value.fields, repeat(0)))
+    return map(_TIME.pack, map(value.deadlines_for_walk().get, value.fields, repeat(0)))
 
 
 def _check_deadlines(times: Collection[int]) -> None:
@@ -135,9 +135,9 @@ class ExpiringHashType(ValueType[ExpiringHash]):
         return value
 
     def digest_parts(self, value: ExpiringHash, /) -> Iterator[bytes]:
-        times = bytearray()
+        times, deadlines = bytearray(), value.deadlines_for_walk()
         for name in in_order(value.fields):
-            times += _TIME.pack(value.deadlines.get(name, 0))
+            times += _TIME.pack(deadlines.get(name, 0))
             yield from (name, value.fields[name])
         yield bytes(times)
 
@@ -151,7 +151,7 @@ class ExpiringHashType(ValueType[ExpiringHash]):
         return value.memory(samples) + _LISTING_BYTES
 
     def elements(self, value: ExpiringHash, /) -> list[_Field]:
-        deadlines = value.deadlines
+        deadlines = value.deadlines_for_walk()
         return [(*pair, deadlines[pair[0]]) if pair[0] in deadlines else pair for pair in value.fields.items()]
 
     def from_elements(self, elements: list[Any], /) -> Any:
@@ -166,7 +166,7 @@ class ExpiringHashType(ValueType[ExpiringHash]):
         return value.fields == other.fields and value.deadlines == other.deadlines
 
     def write_rdb(self, value: ExpiringHash, /) -> Iterator[bytes]:
-        first_ms, deadlines = value.first_ms, value.deadlines
+        first_ms, deadlines = value.first_ms, value.deadlines_for_walk()
         yield first_ms.to_bytes(_TIME_BYTES, "little") + length(len(value))
         for name, content in value.fields.items():
             offset = deadlines[name] - first_ms + 1 if name in deadlines else 0
