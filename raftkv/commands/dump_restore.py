@@ -87,6 +87,7 @@ def _build(ctx: Context, replay: Replay) -> Any:
     except CommandError as error:
         raise (LimitError if isinstance(error, LimitError) else CommandError)("Bad data format") from error
     found = scratch.databases[0].raw(key)
+    scratch.databases.clear()  # they are in a cycle with the keyspace, and far larger than a short stream
     if found is None:
         raise CommandError("Bad data format")
     return found

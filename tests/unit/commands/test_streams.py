@@ -6,6 +6,7 @@ Command replies are compared with Redis in tests/differential.
 from __future__ import annotations
 
 import struct
+import tracemalloc
 from contextlib import suppress
 from random import Random
 
@@ -244,3 +245,19 @@ def test_a_copy_changes_alike_on_a_replica_that_loaded_it_from_a_snapshot(size, 
     for step in ("XRANGE c - +", row, "XADD c * f w", "XINFO STREAM c FULL"):
         assert outcome(live, step) == outcome(loaded, step)
     assert live.keyspace[0].get(b"s").pack() == source != live.keyspace[0].get(b"c").pack()
+
+
+def test_restore_leaves_no_scratch_database_to_the_garbage_collector():
+    context = Context(Keyspace())
+
+    def call(*argv):
+        return lookup([*argv]).function(context, [*argv])
+
+    call(b"XADD", b"s", b"1", b"f", b"v")
+    call(b"RESTORE", b"first", b"0", payload := bytes(call(b"DUMP", b"s")))
+    tracemalloc.start()
+    try:
+        call(b"RESTORE", b"second", b"0", payload)
+        assert tracemalloc.get_traced_memory()[0] < 32 * 1024
+    finally:
+        tracemalloc.stop()
