@@ -12,7 +12,7 @@ import hashlib
 import re
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
@@ -62,7 +62,7 @@ ZADD @scores -5 first; ZREMRANGEBYSCORE @scores -inf (0 | ZSCAN @scores 0 COUNT 
 XADD @events MAXLEN ~ 500 * kind click | XRANGE @stream ? + COUNT 5 | XLEN @stream
 XADD @jobs ?-* job 1; XREADGROUP GROUP workers w COUNT 1 STREAMS @jobs >; XACK @jobs workers ?-0
 XREAD COUNT 5 BLOCK 100 STREAMS @stream 0 | XINFO STREAM @stream | MEMORY USAGE @user:? | OBJECT ENCODING @hash
-GEOPOS @places e? | GEOSEARCH @places FROMMEMBER e? BYRADIUS 150 m ASC
+GEOPOS @places e? | GEOSEARCH @places FROMMEMBER e? BYRADIUS 150 m ASC | MEMORY USAGE @stream
 MULTI; HSET @order:? state paid; PEXPIRE @order:? 600000; EXEC | PUBLISH news e? | PING
 EVALSHA {hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest()} 1 @quota:? 1
 """
@@ -217,19 +217,18 @@ def measure(run: Run, rows: Sequence[str] = ROWS) -> None:
     run.attempt("CPU per command", partial(_compare, run, rows))
 
 
-def main() -> int:
-    """Return 1 if the measurement failed."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.commands", description=__doc__)
+def main(parser: argparse.ArgumentParser, known: Sequence[str], part: Callable[[Run, Sequence[str]], None]) -> int:
+    """Run ``part`` on the rows that the command line selects. Return 1 if a measurement failed."""
     parser.add_argument("words", nargs="*", metavar="WORD", default=[""])
     words = parser.parse_args().words
-    if not (rows := [row for row in ROWS if any(word in row for word in words)]):
+    if not (rows := [row for row in known if any(word in row for word in words)]):
         parser.error("no row contains any of these words")
     tools.BUILD.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="data-", dir=tools.BUILD) as directory:
         run = Run(FULL, Path(directory), Console(width=120, highlight=False))
-        measure(run, rows)
+        part(run, rows)
     return int(bool(run.results.problems))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(argparse.ArgumentParser("python -m benchmarks.commands", description=__doc__), ROWS, measure))
