@@ -62,6 +62,7 @@ from raftkv.machine import catalog
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FENCE,
     FORWARDED,
     IN_ORDER,
     OPEN,
@@ -1300,6 +1301,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"entries-{persistence.entries.FORMAT_VERSION}", write_entries
     for version in range(1, raftkv.machine.batch.VERSION + 1):
         yield f"batch-{version}", lambda path, item=version: write_batch(path, item)
+    fence = encode_group(Group(FENCE, 0, 0, b"", numbers=(7,))) + encode_group(plain_group([b"DEL", b"text"]))
+    yield f"batch-{V11}-fence", lambda path: path.write_bytes(header(STAMP_MS, V11) + fence)
     yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
     yield f"catalog-{V7}", write_catalog_orders
     yield f"catalog-{V9}", lambda path: write_extended_copy(path, hooked_machine())
