@@ -24,8 +24,10 @@ class RetryError(BusyError):
 class QueuedError(RetryError):
     """The attempt has not got its locks, or was redirected."""
 
-    stuck: tuple[Claim, ...] | None = None
-    """See :attr:`.messages.Answer.stuck`."""
+    def __init__(self, message: str, stuck: tuple[Claim, ...] | None) -> None:
+        """For ``stuck``, see :class:`.messages.Answer`."""
+        super().__init__(message)
+        self.stuck = stuck
 
 
 class LargeError(RetryError):

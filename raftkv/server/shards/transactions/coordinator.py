@@ -390,7 +390,6 @@ class TransactionCoordinator:
                 raise LimitError(_TOO_MANY_ROUNDS)
             deadline += await self._carry_values(attempt, plan)
             if plan.is_final:
-                transaction.on_run(took_s)
                 return
             try:
                 answers = await self._open_round(attempt, plan, plan.parts, took_s)
@@ -514,6 +513,7 @@ class TransactionCoordinator:
                 raise too_old(shard) from None
             if not error.definite:
                 attempt.timeouts.on_unanswered(attempt.transaction)
+                self.latency.silent.add(shard)
             is_unlogged = attempt.read is not None and attempt.allowance  # so no decision can be in doubt
             if not (error.code == NoLeaderError.code if error.definite else is_unlogged):
                 raise
@@ -521,6 +521,7 @@ class TransactionCoordinator:
             await self._await_leader(shard, 0 if attempt.transaction.is_group else attempt.deadline)
             raise RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
+        self.latency.silent.discard(shard)
         if answer.outcome.state in {"prepared", "committed", "aborted"} and answer.replies is None:
             self.latency.on_order(shard, self._replica.clock.monotonic() - sent_at)
         attempt.used[shard] = answer.reply_bytes + len(answer.values) + sum(map(len, answer.replies or ()))
@@ -553,9 +554,7 @@ class TransactionCoordinator:
             ):
                 return ChangedError("")
         if outcome.state in {"locked", "moved"}:
-            error = QueuedError(BUSY)
-            error.stuck = answer.stuck
-            return error
+            return QueuedError(BUSY, answer.stuck)
         return RetryError(_RESERVED.format(shard) if outcome.state == "full" else BUSY)
 
     def _redirect(self, shard: int, outcome: Outcome, hints: dict[int, int]) -> None:

@@ -12,25 +12,29 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, NamedTuple, TypeAlias
+from weakref import WeakValueDictionary
 
 from raftkv.consensus.pacing import pause_s, pipeline_depth
-from raftkv.errors import BusyError, RaftKVError
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.machine.shards.locks import Claim
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done
+from raftkv.server.shards.transactions.attempts import QueuedError
 from raftkv.server.shards.transactions.coordinator import BUSY
 from raftkv.server.shards.transactions.latency import Latency
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.util.callbacks import ignore
 
 BYTES_MAX: Final = 512 * 1024
-UNPACKED_MIN, UNPACKED_FIRST, UNPACKED_MAX = 4, 32, 256
+UNPACKED_FIRST, UNPACKED_MAX = 32, 256
 RUN_S: Final = 0.25
 """A batch takes no further transaction beyond that size, or beyond as many unpacked commands as run in this time."""
+RUN_S_MAX: Final = 1.0
 STRAGGLER_S: Final = (0.25, 2.0)
 """The range of the wait for an earlier batch. Within it, the wait is three times the duration of the last group."""
-QUEUES_MAX: Final = 8
-"""Beyond this many queues, or during congestion, further keys share one."""
+QUEUES_MAX, HOT_QUEUES_MAX = 8, 12
+"""Beyond this many queues, or during congestion, further keys share one. Hot keys would fill that, and get a few more."""
+SHARING_KEYS_MAX: Final = 256
 WINDOW_MIN, ALONE_WINDOW_MIN, FIRST_GROWTH = 96, 4, 12
 """A queue's window is the number of packed members in a batch, or of concurrent ones that run alone. It grows while they take the
 expected time, and shrinks otherwise.
@@ -58,10 +62,10 @@ class Kind(NamedTuple):
     is_alone: bool = False
     """Whether each is a group and a batch by itself."""
     is_blocked: bool = False
-    """Whether they wait for a lock that is held for long."""
+    """Whether they wait for a lock that is held for long, or for a shard that does not answer."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Member:
     """A transaction in a queue or a group."""
 
@@ -77,6 +81,8 @@ class Member:
     rounds: int = 0
     shards: Collection[int] = ()
     claim: Claim | None = None
+    is_slow: bool = False
+    """Whether it has taken the time of a whole group."""
 
     @property
     def decider(self) -> int:
@@ -138,6 +144,8 @@ class GroupQueues:
         self._replica, self._latency, self._run = replica, latency, run
         self._queues: dict[Kind, _Queue] = {}
         self._count = 0
+        self._sharing: WeakValueDictionary[Kind, Member] = WeakValueDictionary()
+        """The keys of the last members that have gone to a shared queue."""
 
     def __contains__(self, kind: Kind) -> bool:
         return kind in self._queues
@@ -145,7 +153,7 @@ class GroupQueues:
     def add(self, member: Member, kinds: list[Kind], *, in_front: bool = False) -> None:
         """Put a member into the queue of one of these kinds."""
         queue = next(filter(None, map(self._queues.get, kinds)), None)
-        if queue is None and isinstance(kinds[0].work, bytes) and (self._count >= QUEUES_MAX or self._latency.delay_s):
+        if queue is None and isinstance(kinds[0].work, bytes) and self._must_share(member, kinds):
             kinds = [kinds[0]._replace(work="other keys")]
             queue = self._queues.get(kinds[0])
         if queue is None:
@@ -158,10 +166,38 @@ class GroupQueues:
         else:
             self._schedule(queue)
 
-    def on_run(self, kind: Kind, commands: int, took_s: float) -> None:
-        """Note how long this node has taken to run the unpacked commands of a group."""
-        if (queue := self._queues.get(kind)) is not None:
-            queue.unpacked_max = max(RUN_S / max(took_s / commands, RUN_S / UNPACKED_MAX), UNPACKED_MIN)
+    def _must_share(self, member: Member, kinds: list[Kind]) -> bool:
+        if self._count < QUEUES_MAX and not self._latency.delay_s:
+            return False
+        is_hot = any(other and other.done is not ignore for other in map(self._sharing.get, kinds))
+        if len(self._sharing) > SHARING_KEYS_MAX:
+            self._sharing.clear()
+        self._sharing.update(dict.fromkeys(kinds, member))
+        return not is_hot or self._count >= HOT_QUEUES_MAX
+
+    def timer(self, kind: Kind, members: list[Member]) -> Callable[[int], None]:
+        """Return :attr:`Transaction.on_progress` for an unpacked group. It ends a run that would outlast the locks."""
+        owners, times = [member for member in members for _ in range(member.count)], list[float]()
+
+        def on_progress(done: int) -> None:
+            times[done:] = [now := self._replica.clock.monotonic()]
+            if not done:
+                return
+            owners[done - 1].is_slow |= now - times[-2] > RUN_S
+            is_late = now - times[0] > RUN_S_MAX and len(members) > 1
+            if (is_late or done == len(owners)) and (queue := self._queues.get(kind)):
+                queue.unpacked_max = RUN_S / max((now - times[0]) / done, RUN_S / UNPACKED_MAX)
+            if is_late and done < len(owners):
+                raise QueuedError(BUSY, ())
+
+        return on_progress
+
+    def refuse(self, member: Member, message: str) -> None:
+        """End a member that is overdue."""
+        if silent := self._latency.silent.intersection(member.shards):
+            member.finish(None, NoLeaderError(f"shard {min(silent)} does not answer; nothing was done, try again"))
+        else:
+            member.finish(None, BusyError(message))
 
     def extend_deadlines(self, by_s: float) -> None:
         for queue in {*self._queues.values()}:
@@ -195,7 +231,7 @@ class GroupQueues:
             for _ in range(REFUSALS_MAX):
                 if not queue.waiting or queue.waiting[0].deadline >= self._replica.clock.monotonic():
                     break
-                queue.waiting.popleft().finish(None, BusyError(BUSY if queue.kinds[0].is_blocked else OVERLOADED))
+                self.refuse(queue.waiting.popleft(), BUSY if queue.kinds[0].is_blocked else OVERLOADED)
             else:
                 return
             if queue.kinds[0].is_alone:
@@ -230,7 +266,7 @@ class GroupQueues:
         now, latency, (least_s, most_s) = self._replica.clock.monotonic(), self._latency, STRAGGLER_S
         if queue.waiting:
             latency.on_lag(now - due)
-        until = batch.started + min(max(3 * latency.last_s, least_s), most_s) + 3 * latency.delay_s
+        until = batch.started + min(max(3 * latency.last_s, least_s), most_s) + latency.delay_s
         if until > max(now, due):
             self._replica.call_later(until - now, partial(self._await, queue, batch, until))
         else:
@@ -264,7 +300,10 @@ def _take(queue: _Queue) -> Iterator[Member]:
     count_max = queue.window if waiting[0].raw else queue.unpacked_max
     while waiting:
         member, is_first = waiting[0], not size
-        size, count = size + member.size, count + (1 if member.raw else member.count)
+        size, count = (
+            size + member.size,
+            count + (1 if member.raw else UNPACKED_MAX if member.is_slow else member.count),
+        )
         if not is_first and (size > BYTES_MAX or count > count_max):
             return
         yield waiting.popleft()

@@ -126,7 +126,7 @@ class Groups:
         elif sum(map(len, commands)) > WORDS_MAX or sum(sum(map(len, argv)) for argv in commands) > UNPACKED_BYTES_MAX:
             return []
         elif not transaction.is_independent:
-            return _alone(transaction)
+            return self._kinds_by_key(member, is_alone=True)
         else:
             raw, count = by_key(commands)
             packed = (
@@ -139,14 +139,18 @@ class Groups:
         if (
             writes and HookTable.find(keyspace) is not None and not is_packed(commands)
         ):  # they see each transaction whole
-            return _alone(transaction)
+            return self._kinds_by_key(member, is_alone=True)
         if packed is None:
-            keys = _keys_of(commands)
-            member.shards = {*map(self._view.owner, map(keyspace.placement[database], keys))}
-            return [Kind(database, proto, key) for key in keys] or _alone(transaction)
+            return self._kinds_by_key(member, is_alone=False)
         member.raw, member.size, member.count = packed[1], len(packed[1]), count_in(packed)
         member.shards = self._shards_of(member) if writes else ()
         return [Kind(database, proto, "write" if writes else "read")]
+
+    def _kinds_by_key(self, member: Member, *, is_alone: bool) -> list[Kind]:
+        database, commands, proto = member.transaction[:3]
+        keys, slot_of = _keys_of(commands), self._replica.machine.keyspace.placement[database]
+        member.shards = {*map(self._view.owner, map(slot_of, keys))}
+        return [Kind(database, proto, key, is_alone or not keys) for key in keys or [b""]]
 
     def _shards_of(self, member: Member) -> Collection[int]:
         placed = self._replica.machine.keyspace.placement.prefixes_in(member.transaction.database)
@@ -162,7 +166,7 @@ class Groups:
             for position, smaller in enumerate(left or ()):  # a failure must not let the queue advance faster
                 self._run(smaller, kind, ignore if position else end)
 
-        if not (members := self._without_excluded(members)):
+        if not (members := self._without_excluded(members, kind)):
             end()
         elif kind.work == "write" and not kind.is_blocked and self._may_delegate(members):
             Task(self._replica.call_later, self._delegate(members, kind), ended)
@@ -195,26 +199,34 @@ class Groups:
         _finish_all(members, reply)
         return []
 
-    def _without_excluded(self, members: list[Member]) -> list[Member]:
+    def _without_excluded(self, members: list[Member], kind: Kind) -> list[Member]:
         """End the transactions that are overdue. While a shard is old or down, start each of the others by itself."""
-        now = self._replica.clock.monotonic()
-        are_up = self._view.all_have_leaders or self._latency.delay_s > 0  # a congested leader can seem to be down
+        now, latency, left = self._replica.clock.monotonic(), self._latency, []
+        are_up = self._view.all_have_leaders or latency.delay_s > 0  # a congested leader can seem to be down
         may_group = self._replica.state.number is not None and self._coordinator.can_pack() and are_up
         for member in members:
             if member.deadline < now:
-                member.finish(None, BusyError(BUSY))
+                self._queues.refuse(member, BUSY)
             elif not may_group:
                 Task(self._replica.call_later, self._coordinator.run(member.alone(self._replica)), member.finish)
-        return [member for member in members if member.deadline >= now] if may_group else []
+            elif (
+                kind.is_blocked
+                or latency.silent.isdisjoint(member.shards)
+                or (member.raw and self._view.all_have_leaders)
+            ):
+                left.append(member)
+            else:
+                self._queues.add(member, [kind._replace(is_blocked=True)])
+        return left
 
     async def _commit(self, members: list[Member], kind: Kind) -> list[list[Member]]:
         """Run a group as a transaction. Return the groups that take its place."""
         is_alone, stopped = len(members) == 1, dict[bytes, tuple[Member, bytes]]()
         if (group := members[0].alone(self._replica) if is_alone else self._as_transaction(members)) is None:
             return _halves(members)
-        if not (is_alone or members[0].raw):
-            on_run = partial(self._queues.on_run, kind, len(group.commands))
-            group = group._replace(on_refused=partial(_note_if_stopped, stopped, members), on_run=on_run)
+        if not (kind.is_alone or members[0].raw):
+            on_progress = self._queues.timer(kind, members)
+            group = group._replace(on_refused=partial(_note_if_stopped, stopped, members), on_progress=on_progress)
         started = self._replica.clock.monotonic()
         if not kind.is_alone:
             group = group._replace(queued_s=started - members[0].arrived)
@@ -335,11 +347,6 @@ def _note_if_stopped(
 
 def _halves(members: list[Member]) -> list[list[Member]]:
     return [members[: len(members) // 2], members[len(members) // 2 :]]
-
-
-def _alone(transaction: Transaction) -> list[Kind]:
-    """Return the queues for a transaction that joins no group."""
-    return [Kind(transaction.database, 0, key, is_alone=True) for key in _keys_of(transaction.commands) or [b""]]
 
 
 def _keys_of(commands: list[Argv]) -> list[bytes]:

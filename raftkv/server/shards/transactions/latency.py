@@ -27,6 +27,8 @@ class Latency:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        self.silent: set[int] = set()
+        """The shards that have not answered their last order."""
         self._order_s: dict[int, float] = {}
         self._fastest: dict[int, float] = {}
         self._recent: dict[int, float] = {}

@@ -291,6 +291,7 @@ class TransactionPlan:
             self._large, self._failures, self.value_bytes = evaluation.replacements.shipments, b"", 0
 
             def step(at: int, call: Call | bytes) -> Step:
+                self._transaction.on_progress(at)
                 if isinstance(call, Call) and call.command is not None:
                     is_earlier_write = at < last and call.command.write and bool(call.keys)
                     if at in self._computed or (is_earlier_write and not evaluation.leaves_to_shard(call)):
@@ -302,6 +303,7 @@ class TransactionPlan:
                 return _place(builder, call)
 
             self._steps = [*starmap(step, enumerate(self._calls))]
+            self._transaction.on_progress(len(self._calls))
             self.value_bytes = evaluation.replacements.held_bytes
             self._failures = evaluation.failures.pack() if evaluation.failures.counts else b""
         self.result_bytes = evaluation.result_bytes

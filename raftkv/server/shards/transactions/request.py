@@ -68,8 +68,8 @@ class Transaction(NamedTuple):
     """How many transactions of clients it stands for (:mod:`.groups`)."""
     on_refused: Callable[[int, CommandError], None] = ignore
     """Is told the position of a command that the coordinator has run, and the refusal at which that run ended."""
-    on_run: Callable[[float], None] = ignore
-    """Is told how long the coordinator has taken to run all commands."""
+    on_progress: Callable[[int], None] = ignore
+    """Is told how many commands the coordinator has run, before each and after the last."""
     queued_s: float | None = None
     """If it comes from a queue of groups, its age. It returns there when it has waited for locks in vain."""
     delegations: tuple[Delegation, ...] = ()

@@ -126,3 +126,36 @@ def test_slow_scripts_form_small_groups(world, monkeypatch):
     script = ["EVAL", COUNT, 2, key_on(world, 0), key_on(world, 1)]
     assert not any(isinstance(item, RaftKVError) for item in replies(world, [submit(world, script) for _ in range(80)]))
     assert max([*sizes.values()][1:]) <= 8
+
+
+def test_scripts_that_outlast_the_locks_together_run_apart(world, monkeypatch):
+    run_call = Evaluation.run
+
+    def slowly(evaluation, call):
+        world.stall(1.1)
+        return run_call(evaluation, call)
+
+    monkeypatch.setattr(Evaluation, "run", slowly)
+    script, began = ["EVAL", COUNT, 2, key_on(world, 0), key_on(world, 1)], world.now
+    assert replies(world, [submit(world, script) for _ in range(20)])[:2] == [1, 2]
+    assert world.now - began < 8
+
+
+def time_of_bystander(world):
+    began = world.now
+    assert replies(world, [submit(world, ["DEL", key_on(world, 0, "own"), key_on(world, 1, "own")], **ALONE)]) == [0]
+    return world.now - began
+
+
+def test_a_hot_key_does_not_fill_the_queue_that_others_share(world):
+    limit_capacity(world, 0.02)
+    for prefix in [*"abcdefghij", *["hot"] * 200]:
+        submit(world, ["DEL", key_on(world, 0, prefix), key_on(world, 1, prefix)], **ALONE)
+    assert time_of_bystander(world) < 1
+
+
+def test_a_silent_shard_does_not_fill_it_either(world):
+    world[2].when_led = lambda _done, _work: None
+    outcomes = [submit(world, ["DEL", key_on(world, 2, f"k{at}-")], **ALONE) for at in range(400)]
+    assert time_of_bystander(world) < 1.6
+    assert replies(world, outcomes)[-1].code in {"CLUSTERDOWN", "UNKNOWN"}
