@@ -35,8 +35,9 @@ from raftkv.server.runtime import InputRound
 from raftkv.server.telemetry import containment
 from raftkv.tls.transport import TlsTransport
 
-SOCKETS_MAX: Final = 256
-"""Maximum sockets read per event loop iteration. The rest are read in the next one."""
+SOCKETS_MIN, SOCKETS_MAX = 16, 256
+READ_S: Final = 0.025
+"""An event loop iteration reads as many sockets in that range as take this time, so that the requests in progress go on."""
 RESUME_S: Final = 0.002
 _SUBSCRIBE: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n[ps]?subscribe\r", re.IGNORECASE)
 _ROUND_BYTES: Final = float(SOCKETS_MAX * BATCH_BYTES)
@@ -51,7 +52,7 @@ class BatchReader:
         self._deferred: dict[int, None] = {}
         """The sockets that wait for those writes, oldest first. They are not polled."""
         self._timer: asyncio.TimerHandle | None = None
-        self._node = node
+        self._node, self._sockets_max = node, SOCKETS_MAX
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
         self._pops, self._transactions = PopBatcher(node), TransactionRows(node)
@@ -132,8 +133,14 @@ class BatchReader:
         if not self._socket_states:
             return
         count = 0 if self._deferred else self._reads_allowed()  # no large input overtakes the deferred
-        if events := self._poller.ready(count or SOCKETS_MAX):
+        if events := self._poller.ready(min(count or SOCKETS_MAX, self._sockets_max)):
+            started = len(events) >= SOCKETS_MIN and self._node.clock.monotonic()
             self._read_sockets(events if count else self._defer_large(events))
+            if started:
+                took_s = max(self._node.clock.monotonic() - started, READ_S / SOCKETS_MAX)
+                self._sockets_max = max(
+                    min(int(len(events) * READ_S / took_s), 2 * self._sockets_max, SOCKETS_MAX), SOCKETS_MIN
+                )
 
     def _read_sockets(self, events: list[tuple[int, int]]) -> None:
         node = self._node
