@@ -46,6 +46,11 @@ OVERLOADS: Final[dict[str, Workload]] = {
     "Script on hot keys of two shards": lambda client: [[("EVAL", COUNT, 2, "{a}count", "{b}recent", client)]],
     "Script on scattered keys": lambda client: [[("EVAL", COUNT, 2, f"count:{client}", f"recent:{client}", client)]],
     "MSET of 5": lambda client: WORKLOADS["MSET of 5, DEL of 2"](client)[:1],
+    "WATCH of scattered keys": lambda client: [
+        [("WATCH", f"from:{client}", f"to:{client}")],
+        [("MULTI",), ("DECR", f"from:{client}"), ("INCR", f"to:{client}"), ("EXEC",)],
+    ],
+    "Job on a shared queue": WORKLOADS["Job on a shared queue"],
 }
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftkv.access.scripts import mark_proxied
-from raftkv.errors import RaftKVError
+from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.packed import names_in, pack
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state import SCRIPT_NAME, PendingRequest, SharedBatch
@@ -63,6 +63,10 @@ class Joiner:
 
     @contain("reply")
     def _finish(self, row: PendingRequest, is_pipeline: bool, reply: bytes, error: RaftKVError | None) -> None:
+        if isinstance(error, BusyError) and not is_pipeline:  # under overload most end here, so this must be cheap
+            row.fail(error)
+            self._done()
+            return
         reply = reply if error is None else encode(error, 2)
         if not is_pipeline or reply.startswith(b"*"):
             reply = reply[reply.index(b"\n") + 1 :] if is_pipeline else reply

@@ -7,6 +7,7 @@ A request names the shard that it is meant for, so a node that has taken over an
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, TypeAlias
 
@@ -19,7 +20,8 @@ from raftkv.routing.members import Suspects
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import IdentityCheck, ShardIdentity
 from raftkv.server.shards.messages import Method, Q, R
-from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.replica import Replica, Send
+from raftkv.server.shards.slow_calls import SlowCalls
 from raftkv.server.shards.tasks import Done, Operation, Steps, Task
 from raftkv.server.shards.view import ClusterView
 
@@ -27,6 +29,8 @@ TIMEOUT_S: Final = 2.0
 SERVING_MAX: Final = 4096
 """The maximum number of requests that a node works on at once. Further requests are refused."""
 _UNSUPPORTED: Final = "does not support"
+_WHO_LEADS: Final = Method[None, None]("who leads", None, None)
+"""A release without this method also names the leader, beside its error."""
 
 Handler: TypeAlias = Callable[[Q, Done], object]
 
@@ -59,6 +63,11 @@ def is_unsupported(error: RaftKVError) -> bool:
 _decoder_for: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = cache(msgspec.msgpack.Decoder)
 
 
+def _encode(method: Method[Q, R], recipient: ShardIdentity | None, request: Q) -> bytes:
+    body = msgspec.Raw(encode_msgpack(request))
+    return encode_msgpack(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
+
+
 def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
     try:
         return _decoder_for(kind).decode(data)
@@ -79,21 +88,27 @@ class Rpc:
         """The nodes that did not answer their last request. They are tried last."""
         self.sent = self.failed = 0
         """The number of requests sent to other nodes, and of those that got no response."""
+        self._slow_calls = SlowCalls(replica, self._is_followed)
+        self.register(_WHO_LEADS, lambda _request, done: done(None, None))
 
     # ------------------------------------------------------------ calling
-    async def request(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = TIMEOUT_S) -> R:
+    async def request(
+        self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = TIMEOUT_S, until: float = 0.0
+    ) -> R:
         """Call a shard, which may be this node's own. Raises the handler's error, or one that says why no member
-        answered.
+        answered. A leader that is only slow is awaited ``until`` that time (:mod:`.slow_calls`).
         """
-        recipient = self._view.identity(shard)
-        return await self._call(f"shard {shard}", self._view.targets(shard), recipient, method, request, timeout_s)
+        recipient, targets, send = self._view.identity(shard), self._view.targets(shard), self._replica.send
+        if len(targets) > 1 and until > self._replica.clock.monotonic() + timeout_s:
+            send = partial(self._slow_calls.send, shard, until)
+        return await self._call(f"shard {shard}", targets, recipient, method, request, timeout_s, send)
 
     async def request_group(
         self, targets: list[TunnelTarget], method: Method[Q, R], request: Q, timeout_s: float = TIMEOUT_S
     ) -> R:
         """Call a Raft group that need not be a shard yet, through any of the given members."""
         name = f"cluster '{targets[0].cluster_id}'" if targets else "the cluster"
-        return await self._call(name, targets, None, method, request, timeout_s)
+        return await self._call(name, targets, None, method, request, timeout_s, self._replica.send)
 
     async def _call(
         self,
@@ -103,9 +118,9 @@ class Rpc:
         method: Method[Q, R],
         request: Q,
         timeout_s: float,
+        send: Send,
     ) -> R:
-        clock, body = self._replica.clock, msgspec.Raw(encode_msgpack(request))
-        data = encode_msgpack(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
+        clock, data = self._replica.clock, _encode(method, recipient, request)
         deadline = clock.monotonic() + timeout_s
         untried = self.unreachable.put_last(targets, lambda target: target.node_id)
         problems: dict[str, str] = {}
@@ -115,7 +130,7 @@ class Rpc:
             if target.node_id in problems:
                 continue
             try:
-                response = await self._exchange(target, data, left_s)
+                response = await self._exchange(target, data, left_s, send)
             except RaftKVError as error:
                 problems[target.node_id] = error.message
                 if recipient is not None:
@@ -137,7 +152,16 @@ class Rpc:
         message = f"{name} has no reachable leader ({'; '.join(problems.values()) or 'no member is known'})"
         raise UnknownOutcomeError(message) if delivery.in_doubt else NoLeaderError(message)
 
-    async def _exchange(self, target: TunnelTarget, data: bytes, timeout_s: float) -> _Response:
+    async def _is_followed(self, shard: int, leader: TunnelTarget) -> bool:
+        """Return whether another member of a shard names this leader."""
+        data = _encode(_WHO_LEADS, self._view.identity(shard), None)
+        for other in self.unreachable.put_last(self._view.targets(shard), lambda target: target.node_id):
+            if other.node_id != leader.node_id:
+                with suppress(RaftKVError):
+                    return (await self._exchange(other, data, TIMEOUT_S, self._replica.send)).leader == leader.node_id
+        return False
+
+    async def _exchange(self, target: TunnelTarget, data: bytes, timeout_s: float, send: Send) -> _Response:
         status = self._replica.status()
         reply: bytes
         if (target.cluster_id, target.node_id) == (status.cluster_id, status.node_id):
@@ -145,7 +169,7 @@ class Rpc:
         else:
             self.sent += 1
             try:
-                reply = await Operation(partial(self._replica.send, target, data, timeout_s))
+                reply = await Operation(partial(send, target, data, timeout_s))
             except RaftKVError:
                 self.failed += 1
                 raise

@@ -77,7 +77,7 @@ class TransactionClient(ShardClient):
             retry()
         else:
             node.start_task(
-                lambda: node.control.transactions.watch(0, keys),
+                lambda: node.control.groups.watch(0, keys, 5.0, None),
                 lambda watches, error: done(tuple(watches)) if error is None else retry(),
             )
 

@@ -46,7 +46,7 @@ class Completion:
         attempts = self._replica.attempts(RETRY_S, deadline)
         while True:
             try:
-                return (await self._rpc.request(shard, SUBMIT, Submission(order), call_s)).outcome
+                return (await self._rpc.request(shard, SUBMIT, Submission(order), call_s, deadline)).outcome
             except RaftKVError:
                 listed = self._view.directory.shard(shard)
                 if listed is not None and listed.state == "retired":  # its slots could not leave with an open decision

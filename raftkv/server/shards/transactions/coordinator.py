@@ -7,6 +7,7 @@ logged. If its answer is lost, ``Resolve`` gives the outcome. An attempt that ha
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -504,10 +505,12 @@ class TransactionCoordinator:
             allowance=left,
             despite_oom=attempt.is_despite_oom,
             is_group=attempt.transaction.is_group,
-            delay_ms=int(500 * min(self.latency.delay_s, attempt.extra_s)),
+            delay_ms=int(1000 * min(self.latency.delay_s, attempt.extra_s)),
         )
         try:
-            answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
+            answer = await self._rpc.request(
+                shard, SUBMIT, submission, CALL_S + attempt.extra_s, attempt.outcome_deadline
+            )
         except RaftKVError as error:
             if is_unsupported(error):
                 raise too_old(shard) from None
@@ -674,8 +677,10 @@ class TransactionCoordinator:
                 if isinstance(result, RaftKVError):
                     if result.code not in _TRANSIENT:
                         raise too_old(shard) if is_unsupported(result) else result
+                    self.latency.silent.add(shard)
                     problem = result.message
                     continue
+                self.latency.silent.discard(shard)
                 for registration, outcome in zip(own, result, strict=True):
                     if outcome.state == "committed":
                         found = missing.pop(slot_of(registration.keys[0]))
@@ -688,7 +693,7 @@ class TransactionCoordinator:
 
     async def _register(self, asked: dict[int, list[Registration]]) -> list[list[Outcome] | RaftKVError]:
         """Send each shard its registrations, and return its outcomes or its error."""
-        calls = [self._rpc.request(shard, WATCH_KEYS, own, CALL_S) for shard, own in asked.items()]
+        calls = [self._rpc.request(shard, WATCH_KEYS, own, CALL_S, math.inf) for shard, own in asked.items()]
         if len(calls) != 1:
             return await gather(self._replica.call_later, calls)
         try:

@@ -22,6 +22,8 @@ from raftkv.server.shards.transactions.request import Transaction
 
 WAIT_S: Final = 1.0
 """How long the leader tries to commit a group. Its node then still has time to run the group by itself."""
+NOT_STARTED: Final = b""
+"""The reply to a group that has spent that time behind others. By itself, it would only compete with those."""
 _CALL_S: Final = 1.5
 
 
@@ -59,10 +61,11 @@ class Delegator:
             first.outcome_timeout_s,
             first.outcome_timeout_s - first.timeout_s,
         )
+        call_s, deadline = _CALL_S + 3 * self._coordinator.latency.delay_s, deadline + first.outcome_timeout_s
         try:
-            return await self._rpc.request(decider, DELEGATE, request, _CALL_S + 3 * self._coordinator.latency.delay_s)
+            return await self._rpc.request(decider, DELEGATE, request, call_s, deadline)
         except RaftKVError as error:
-            return None if error.definite else await self._resolve(decider, name, deadline + first.outcome_timeout_s)
+            return None if error.definite else await self._resolve(decider, name, deadline)
         finally:
             del origin.open[name.sequence]
 

@@ -18,10 +18,11 @@ from raftkv.consensus.pacing import pause_s, pipeline_depth
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.machine.shards.locks import Claim
 from raftkv.server.shards.replica import Replica
-from raftkv.server.shards.tasks import Done
+from raftkv.server.shards.tasks import Done, Task
 from raftkv.server.shards.transactions.attempts import QueuedError
 from raftkv.server.shards.transactions.coordinator import BUSY
-from raftkv.server.shards.transactions.latency import Latency
+from raftkv.server.shards.transactions.delegation import NOT_STARTED
+from raftkv.server.shards.transactions.latency import BACKLOG_MIN, Latency
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.util.callbacks import ignore
 
@@ -39,8 +40,16 @@ WINDOW_MIN, ALONE_WINDOW_MIN, FIRST_GROWTH = 96, 4, 12
 """A queue's window is the number of packed members in a batch, or of concurrent ones that run alone. It grows while they take the
 expected time, and shrinks otherwise.
 """
-REFUSALS_MAX: Final = 32
-"""How many overdue members are refused in one turn of the event loop."""
+WATCH_SPEEDUP: Final = 3
+"""WATCH takes one round, and the transaction that follows takes this many."""
+SHARED_WINDOWS_MIN: Final[dict[object, int]] = {"other keys": 15, "watch": 15 // WATCH_SPEEDUP}
+"""Members that run alone, but on different keys, can share log entries."""
+REFUSALS_MAX, REFUSING_SHARE = 32, 0.1
+"""How many overdue members are refused at once, and the share of the node's time that this may take. Clients that were refused
+together retry together, which would stop all other work.
+"""
+REFUSING_TIMEOUTS: Final = 0.8
+"""They take a larger share if they would otherwise be late by this part of the timeout."""
 SIBLINGS_MIN: Final = 3
 COMMIT_DELAY_S_MAX: Final = 0.05
 """With that many concurrent transactions, a batch waits for the senders of the previous one, for up to half of its duration.
@@ -57,7 +66,7 @@ class Kind(NamedTuple):
 
     database: int
     proto: int
-    work: Literal["write", "delegated", "read", "read with locks", "other keys"] | bytes
+    work: Literal["write", "delegated", "read", "read with locks", "other keys", "watch"] | bytes
     """If they are not packed, a key."""
     is_alone: bool = False
     """Whether each is a group and a batch by itself."""
@@ -130,7 +139,8 @@ class _Queue:
 
     @property
     def window(self) -> int:
-        return self.growth + (ALONE_WINDOW_MIN if self.kinds[0].is_alone else WINDOW_MIN)
+        kind = self.kinds[0]
+        return self.growth + (SHARED_WINDOWS_MIN.get(kind.work, ALONE_WINDOW_MIN) if kind.is_alone else WINDOW_MIN)
 
 
 Run: TypeAlias = Callable[[list[Member], Kind, Callable[[], None]], None]
@@ -144,6 +154,8 @@ class GroupQueues:
         self._replica, self._latency, self._run = replica, latency, run
         self._queues: dict[Kind, _Queue] = {}
         self._count = 0
+        self._refusals: deque[tuple[Member, str]] = deque()
+        self._refusing: Task | None = None
         self._sharing: WeakValueDictionary[Kind, Member] = WeakValueDictionary()
         """The keys of the last members that have gone to a shared queue."""
 
@@ -163,7 +175,7 @@ class GroupQueues:
         (queue.waiting.appendleft if in_front else queue.waiting.append)(member)
         if queue.answered is not None and queue.answered.senders > 1:
             queue.answered.senders -= 1
-        else:
+        elif len(queue.waiting) == 1 or queue.answered is not None:  # otherwise an earlier member has seen to it
             self._schedule(queue)
 
     def _must_share(self, member: Member, kinds: list[Kind]) -> bool:
@@ -193,11 +205,31 @@ class GroupQueues:
         return on_progress
 
     def refuse(self, member: Member, message: str) -> None:
-        """End a member that is overdue."""
-        if silent := self._latency.silent.intersection(member.shards):
-            member.finish(None, NoLeaderError(f"shard {min(silent)} does not answer; nothing was done, try again"))
-        else:
-            member.finish(None, BusyError(message))
+        """End a member that is overdue, after those that were refused before it."""
+        if member.transaction.delegations:
+            member.finish(NOT_STARTED, None)
+            return
+        self._refusals.append((member, message))
+        if not (self._refusing and self._refusing.running):
+            self._refusing = Task(self._replica.call_later, self._send_refusals())
+
+    async def _send_refusals(self) -> None:
+        replica, refusals = self._replica, self._refusals
+        await replica.sleep(0)
+        while refusals:
+            started = replica.clock.monotonic()
+            for _ in range(min(len(refusals), REFUSALS_MAX)):
+                member, message = refusals.popleft()
+                if silent := self._latency.silent.intersection(member.shards):
+                    message = f"shard {min(silent)} does not answer; nothing was done, try again"
+                member.finish(None, (NoLeaderError if silent else BusyError)(message))
+            await replica.sleep(0)  # some of their cost comes in later callbacks
+            if refusals:
+                now, first = replica.clock.monotonic(), refusals[0][0]
+                spare_s = max(first.deadline + REFUSING_TIMEOUTS * first.transaction.timeout_s - now, 0)
+                await replica.sleep(
+                    min((now - started) / REFUSING_SHARE, spare_s * min(REFUSALS_MAX / len(refusals), 0.5))
+                )
 
     def extend_deadlines(self, by_s: float) -> None:
         for queue in {*self._queues.values()}:
@@ -228,12 +260,9 @@ class GroupQueues:
 
     def _start(self, queue: _Queue) -> None:
         try:
-            for _ in range(REFUSALS_MAX):
-                if not queue.waiting or queue.waiting[0].deadline >= self._replica.clock.monotonic():
-                    break
+            now = self._replica.clock.monotonic()
+            while queue.waiting and queue.waiting[0].deadline < now:
                 self.refuse(queue.waiting.popleft(), BUSY if queue.kinds[0].is_blocked else OVERLOADED)
-            else:
-                return
             if queue.kinds[0].is_alone:
                 while queue.waiting and not self._pause_s(queue):
                     self._start_batch(queue, [queue.waiting.popleft()])
@@ -251,7 +280,10 @@ class GroupQueues:
         has_room = members[0].raw and not queue.waiting and sum([member.size for member in members]) < BYTES_MAX // 4
         queue.started = self._replica.clock.monotonic()
         is_full = (backlog := len(members) + len(queue.waiting) + len(queue.running)) > queue.window
-        self._latency.on_backlog(backlog)
+        if queue.kinds[0].work == "delegated":  # each member is a whole group
+            backlog = sum([member.count for member in members])
+        if backlog >= BACKLOG_MIN and not queue.kinds[0].is_blocked:
+            self._latency.on_backlog(queue.started - members[0].arrived)
         queue.running.add(
             batch := _Batch({*groups}, len(members) if has_room else 0, queue.started, len(members), is_full)
         )
@@ -264,8 +296,6 @@ class GroupQueues:
         if not batch.deciders:
             return
         now, latency, (least_s, most_s) = self._replica.clock.monotonic(), self._latency, STRAGGLER_S
-        if queue.waiting:
-            latency.on_lag(now - due)
         until = batch.started + min(max(3 * latency.last_s, least_s), most_s) + latency.delay_s
         if until > max(now, due):
             self._replica.call_later(until - now, partial(self._await, queue, batch, until))
@@ -278,7 +308,8 @@ class GroupQueues:
         if batch.deciders or batch not in queue.running:
             return
         queue.running.remove(batch)
-        if self._replica.clock.monotonic() - batch.started > self._latency.expected_s:
+        expected_s = self._latency.expected_s / (WATCH_SPEEDUP if queue.kinds[0].work == "watch" else 1)
+        if self._replica.clock.monotonic() - batch.started > expected_s:
             queue.growth = max(queue.growth - math.ceil(batch.members / 2), 0)
         elif batch.is_full:
             queue.growth += batch.members

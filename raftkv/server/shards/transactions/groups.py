@@ -13,7 +13,7 @@ concern just one member. It has then changed nothing, and is divided until each 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -33,10 +33,10 @@ from raftkv.server.shards.transactions.allowances import Allowance
 from raftkv.server.shards.transactions.attempts import QueuedError
 from raftkv.server.shards.transactions.completion import RETRY_S
 from raftkv.server.shards.transactions.coordinator import BUSY, TransactionCoordinator, reply_for
-from raftkv.server.shards.transactions.delegation import WAIT_S, DelegatedGroup, Delegator
+from raftkv.server.shards.transactions.delegation import NOT_STARTED, WAIT_S, DelegatedGroup, Delegator
 from raftkv.server.shards.transactions.group_queues import GroupQueues, Kind, Member
 from raftkv.server.shards.transactions.optimistic_reads import Obstacle, OptimisticReader
-from raftkv.server.shards.transactions.request import Transaction
+from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transactions.single_keys import by_key, merge_by_key
 from raftkv.server.shards.view import ClusterView
 from raftkv.util.callbacks import ignore
@@ -51,6 +51,7 @@ DELEGATED_BYTES_MAX: Final = 32 * 1024
 """A larger group gains little from joining others."""
 DELEGATING_S: Final = 1.0
 """A node delegates for this long after a write has had to wait, and does not for this long after it has failed to."""
+_WATCH: Final = Kind(0, 0, "watch", is_alone=True)
 _DRAIN_POLL_S: Final = 0.005
 _IN_DOUBT: Final = tuple(f"-{error.code} ".encode() for error in (PartialError, UnknownOutcomeError))
 
@@ -88,6 +89,30 @@ class Groups:
         else:
             Task(self._replica.call_later, self._coordinator.run(transaction), done)
 
+    async def watch(self, database: int, keys: Sequence[bytes], timeout_s: float, caller: Caller | None) -> list[Watch]:
+        """Like :meth:`TransactionCoordinator.watch`, but no faster than the transactions that follow can run."""
+        transaction, now = (
+            Transaction(database, [[*keys]], caller=caller, timeout_s=timeout_s),
+            self._replica.clock.monotonic(),
+        )
+        shards = {*map(self._view.owner, map(self._replica.machine.keyspace.placement[database], keys))}
+
+        def submit(done: Done) -> None:
+            self._queues.add(Member(transaction, done, now, now + timeout_s, 0, 0, shards=shards), [_WATCH])
+
+        watches: list[Watch] = await Operation(submit)
+        return watches
+
+    async def _watch(self, member: Member, kind: Kind) -> None:
+        left = member.alone(self._replica)
+        timeout_s = left.timeout_s if kind.is_blocked else 0
+        try:
+            member.done(await self._coordinator.watch(left.database, left.commands[0], timeout_s, left.caller), None)
+        except BusyError:
+            if kind.is_blocked:
+                raise
+            self._queues.add(member, [kind._replace(is_blocked=True)])
+
     def submit_delegated(self, group: DelegatedGroup, done: Done) -> None:
         """Serve :data:`.delegation.DELEGATE`."""
         raw, count, database, proto = group.commands, group.delegation.count, group.database, group.proto
@@ -98,8 +123,8 @@ class Groups:
         transaction = Transaction(
             database, [packed], proto, is_multi=True, timeout_s=group.timeout_s, delegations=(group.delegation,)
         )
-        now, delay_s = self._replica.clock.monotonic(), self._latency.delay_s
-        deadline = now + min(WAIT_S + 2 * delay_s, group.timeout_s)
+        now = self._replica.clock.monotonic()
+        deadline = now + min(WAIT_S + 2 * self._latency.delay_s, group.timeout_s)
         member = Member(transaction, partial(self._answer, done), now - group.queued_s, deadline, len(raw), count, raw)
         self._unanswered += 1
         self._queues.add(member, [Kind(database, proto, "delegated")])
@@ -168,6 +193,8 @@ class Groups:
 
         if not (members := self._without_excluded(members, kind)):
             end()
+        elif kind.work == "watch":
+            Task(self._replica.call_later, self._watch(members[0], kind), ended)
         elif kind.work == "write" and not kind.is_blocked and self._may_delegate(members):
             Task(self._replica.call_later, self._delegate(members, kind), ended)
         else:
@@ -179,7 +206,9 @@ class Groups:
 
     def _may_delegate(self, members: list[Member]) -> bool:
         is_worthwhile = self._declined_at < self._replica.clock.monotonic() - DELEGATING_S < self._waited_at
-        return is_worthwhile and sum([member.size for member in members]) <= DELEGATED_BYTES_MAX
+        return (is_worthwhile or self._latency.delay_s > 0) and sum(
+            [member.size for member in members]
+        ) <= DELEGATED_BYTES_MAX
 
     async def _delegate(self, members: list[Member], kind: Kind) -> list[list[Member]]:
         """Like :meth:`_commit`, but try the decider's leader first."""
@@ -190,6 +219,8 @@ class Groups:
         except UnknownOutcomeError:
             self._coordinator.counters.unknown += 1
             raise
+        if reply == NOT_STARTED and self._latency.delay_s:
+            return self._regroup(members, kind, ())
         if reply is None or not reply.startswith((b"*", *_IN_DOUBT)):
             self._declined_at = self._replica.clock.monotonic()
             return await self._commit(members, kind)
@@ -207,7 +238,7 @@ class Groups:
         for member in members:
             if member.deadline < now:
                 self._queues.refuse(member, BUSY)
-            elif not may_group:
+            elif not may_group and kind.work != "watch":
                 Task(self._replica.call_later, self._coordinator.run(member.alone(self._replica)), member.finish)
             elif (
                 kind.is_blocked
@@ -262,7 +293,7 @@ class Groups:
 
     def _regroup(self, members: list[Member], kind: Kind, locks: tuple[Claim, ...]) -> list[list[Member]]:
         """Return members to a queue, so that others join them before they get the locks. If some ``locks`` have stayed in
-        the way, only the members that need those return, and to a queue that holds up nobody else.
+        the way, only the members that need those return, and to a queue that delays no other transaction.
         """
         if not locks:
             for member in reversed(members):

@@ -8,6 +8,7 @@ often needs only one round.
 
 from __future__ import annotations
 
+import math
 import struct
 from array import array
 from enum import IntEnum
@@ -119,7 +120,7 @@ class OptimisticReader:
         return Round(merged, bytes(obstacles), len(parts))
 
     def _ask(self, shard: int, share: _Share) -> Steps[_Answer]:
-        return self._rpc.request(shard, READ, share, CALL_S)
+        return self._rpc.request(shard, READ, share, CALL_S, math.inf)
 
 
 class ReadValidator:

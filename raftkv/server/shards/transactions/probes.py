@@ -7,6 +7,7 @@ rounds. The keys of one shard need only one round.
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -148,7 +149,7 @@ class Prober:
                     done(None if error else answers[at], error)
             self._send(shard)
 
-        Task(self._replica.call_later, self._rpc.request(shard, PROBE, [*sent], CALL_S), answered)
+        Task(self._replica.call_later, self._rpc.request(shard, PROBE, [*sent], CALL_S, math.inf), answered)
 
 
 @dataclass(slots=True)

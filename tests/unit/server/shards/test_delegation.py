@@ -74,6 +74,7 @@ def test_clients_get_their_replies_whenever_the_leader_fails(world, keys, steps)
 def test_a_lost_answer_is_recovered_from_the_shards(world, keys, monkeypatch, is_confirmed):
     serve = intercept(world, lambda group, _done: serve(group, lambda *_answer: None))
     monkeypatch.setattr(delegation, "_CALL_S", 1.0 if is_confirmed else 0.1)
+    monkeypatch.setattr("raftkv.server.shards.slow_calls.EXTENSION_S_MAX", 0)
     outcomes = increments(world, keys)
     replies(world, outcomes)
     assert bool(world[2].machine.transactions.decisions) is not is_confirmed

@@ -10,6 +10,7 @@ import pytest
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.transaction_orders import Part, Prepare, TransactionId, transaction_group
 from raftkv.server.shards import Transaction
+from raftkv.server.shards.tasks import Task
 from raftkv.server.shards.transactions.evaluation import Evaluation
 from tests.unit.server.shards import harness
 from tests.unit.server.shards.harness import World
@@ -159,3 +160,52 @@ def test_a_silent_shard_does_not_fill_it_either(world):
     outcomes = [submit(world, ["DEL", key_on(world, 2, f"k{at}-")], **ALONE) for at in range(400)]
     assert time_of_bystander(world) < 1.6
     assert replies(world, outcomes)[-1].code in {"CLUSTERDOWN", "UNKNOWN"}
+
+
+def test_costly_refusals_leave_time_for_others_and_end_within_twice_the_timeout(world):
+    stuck, began, refused_at = key_on(world, 0, "stuck"), world.now, []
+    lock(world, stuck)
+
+    def refused(_reply, error):
+        assert error.code == "TRYAGAIN"
+        world.stall(0.002)
+        refused_at.append(world.now)
+
+    transaction = Transaction(0, [encoded(["MSET", stuck, 1, key_on(world, 1), 1])])
+    for _ in range(800):
+        world.node(0).control.groups.submit(transaction, refused)
+    world.until(lambda: len(refused_at) > 10)
+    assert time_of_bystander(world) < 0.3
+    world.until(lambda: len(refused_at) == 800)
+    assert refused_at[-1] - began < 2 * transaction.timeout_s
+
+
+def watch(world, key, errors):
+    steps = world.node(0).control.groups.watch(0, encoded([key]), 5.0, None)
+    Task(world.later, steps, lambda _watches, error: errors.append(error))
+
+
+def test_a_flood_of_watch_commands_waits_on_its_node(world):
+    limit_capacity(world, 0.02)
+    key, errors = key_on(world, 1), []
+    for _ in range(600):
+        watch(world, key, errors)
+    assert time_of_bystander(world) < 0.5
+    world.until(lambda: len(errors) == 600)
+    assert not any(errors)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_watch_commands_for_a_failed_shard_do_not_delay_others(world, is_silent):
+    if is_silent:
+        world[2].when_led = lambda _done, _work: None
+    else:
+        world[2].kill_leader()
+    key, errors, own = key_on(world, 2), [], []
+    for _ in range(600):
+        watch(world, key, errors)
+    watch(world, key_on(world, 1), own)
+    world.until(lambda: own, 1.5)
+    world.until(lambda: len(errors) == 600, 8)
+    assert own == [None]
+    assert all(error.definite for error in errors)
