@@ -117,11 +117,15 @@ class MissingDatabaseError(CommandError):
         )
 
 
+NO_DATABASE: Final = "so this connection has no database; choose one with SELECT"
+"""The end of every error for a request whose branch is gone."""
+
+
 class DroppedBranchError(CommandError):
     """A request reached the log after the drop of its branch."""
 
     def __init__(self) -> None:
-        super().__init__("the branch was dropped, so this connection has no database; choose one with SELECT")
+        super().__init__(f"the branch was dropped, {NO_DATABASE}")
 
 
 class ProtocolError(RaftKVError):
@@ -163,6 +167,11 @@ class UnknownOutcomeError(RaftKVError):
 
     code = "UNKNOWN"
     definite = False
+
+
+def refused_retry(refusal: RaftKVError) -> UnknownOutcomeError:
+    """Return the error that replaces ``refusal`` if an earlier attempt of the request may have run."""
+    return UnknownOutcomeError(f"an earlier attempt may have been applied, but {refusal.message}")
 
 
 class PartialError(RaftKVError):

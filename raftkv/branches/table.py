@@ -223,6 +223,17 @@ def headers_of(keyspace: Keyspace) -> list[BranchHeader]:
     return [] if branches is None else branches.headers()
 
 
+def find_branch(keyspace: Keyspace, database: int, index: int) -> BranchHeader | None:
+    """Return the branch that the entry ``index`` created in ``database``, or None if it is gone."""
+    return next((one for one in headers_of(keyspace) if (one.database, one.index) == (database, index)), None)
+
+
+def has_branch(keyspace: Keyspace, header: BranchHeader) -> bool:
+    """Return whether a branch still exists, in constant time."""
+    branches = Branches.find(keyspace)
+    return branches is not None and header.name in branches.by_name and branches.by_name[header.name].header == header
+
+
 def _in_batches(base: Base) -> Iterator[list[Row]]:
     batch: list[Row] = []
     size = 0

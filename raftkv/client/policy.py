@@ -58,6 +58,7 @@ from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
     NEEDS_OTHER_SLOTS,
+    NO_DATABASE,
     NOW_SHARDED,
     SESSIONS_FULL,
     AuthError,
@@ -539,6 +540,8 @@ class Policy:
             request.whole_keyspace, request.has_left_slots, request.names_attempt = True, not is_next_pop, is_next_pop
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
+        elif request.in_doubt and reply.message.endswith(NO_DATABASE):
+            request.reject(reply)
         elif code in _IN_DOUBT:
             budget.last_error = reply
             shard.nodes.failed(address)  # it stopped, or has just lost its leadership

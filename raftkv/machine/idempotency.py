@@ -162,6 +162,10 @@ class IdempotencyCache:
             raise reused_key_error()
         return None if known is None else (_head(known).entry, known[_HEAD.size :])
 
+    def has_key(self, user: str, name: bytes) -> bool:
+        """Return whether a result is cached for a user's idempotency key."""
+        return _digest(user.encode(errors="surrogateescape"), name) in self.by_name
+
     def add(
         self, name: bytes, fingerprint: bytes, window_ms: int, slot: int, replies: bytes, index: int, now_ms: int
     ) -> None:

@@ -23,7 +23,7 @@ import raftkv.commands
 import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
-from raftkv.branches.table import headers_of
+from raftkv.branches.table import BranchHeader, find_branch, has_branch
 from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, ScriptSampler, Watchdog
 from raftkv.commands.request_memory import ELEMENT_BYTES
@@ -497,17 +497,18 @@ class StateMachine:
         runner, databases = self.runner, self.keyspace.databases
         results: list[GroupResult] = []
         has_authors = runner.authors.of_request is not None and bool(owners)
-        fences: dict[int, int] = {}
+        fences: dict[int, BranchHeader | None] = {}
         while (at := len(results)) < len(found):
             self._group = group = found[at]
             self._ordinal += 1
             if group.database >= len(databases):  # everything below relies on this check
                 results.append(MissingDatabaseError(group.database))
             elif group.kind == FENCE:
-                fences[group.database] = group.numbers[0]
+                fences[group.database] = find_branch(self.keyspace, group.database, group.numbers[0])
                 results.append(self.index)
-            elif fences and self._is_fenced_off(group, fences.get(group.database)):
-                results.append(DroppedBranchError())
+            elif fences and group.database in fences and (group.kind in {PLAIN, TXN, WAITING} or is_idempotent(group)):
+                own = None if owners is None else [owners[at]]
+                results.append(self._run_fenced(context, group, fences[group.database], own, needs_replies))
             elif group.kind == PLAIN and group.run is None and runner.stepper is None:  # this case only saves calls
                 context.db_index = group.database
                 results.append(self._apply_plain(context, group, None if owners is None else owners[at], needs_replies))
@@ -527,11 +528,26 @@ class StateMachine:
                 runner.authors.current = NO_AUTHOR
         return results
 
-    def _is_fenced_off(self, group: Group, created: int | None) -> bool:
-        """Return whether a group has a client's commands for the branch of the entry ``created``, which is gone."""
-        if created is None or not (group.kind in {PLAIN, TXN, WAITING} or is_idempotent(group)):
-            return False
-        return all((item.database, item.index) != (group.database, created) for item in headers_of(self.keyspace))
+    def _run_fenced(
+        self,
+        context: Context,
+        group: Group,
+        branch: BranchHeader | None,
+        owners: Sequence[Sequence[Requester]] | None,
+        needs_replies: bool,
+    ) -> GroupResult:
+        """Apply a client's commands for ``branch``. Once that is gone, only a retry passes, to get its stored reply."""
+        if not ((branch is not None and has_branch(self.keyspace, branch)) or self.may_have_run(group)):
+            return DroppedBranchError()
+        self._ordinal -= 1  # the call below counts the group again
+        return self._run_groups(context, [group], owners, needs_replies)[0]
+
+    def may_have_run(self, group: Group) -> bool:
+        """Return whether an earlier attempt of a group may have been applied. Such a group runs no command."""
+        if group.run is not None and self.sessions.may_have_run(group.run):
+            return True
+        is_deduplicated = group.kind == WAITING or (group.kind == ORDER and is_idempotent(group))
+        return is_deduplicated and self._is_retry(group.kind, commands_in(group))
 
     def _run_new_requests(self, found: list[Group], at: int) -> list[tuple[bytes, bytes]]:
         """Run the session requests from ``found[at]`` on that the fast path can handle, and return their results."""

@@ -153,6 +153,11 @@ class Sessions:
             raise CommandError(msg)
         return None
 
+    def may_have_run(self, run: SessionRequest) -> bool:
+        """Return whether a reply to the request is stored or may be forgotten. Such a request does not run again."""
+        session = self.by_id.get(run.session)
+        return session is None or run.sequence <= session.acknowledged or run.sequence in session.replies
+
     def has_reply(self, run: SessionRequest) -> bool:
         """Return whether a reply to the request is stored, so that a retry would not run it again."""
         session = self.by_id.get(run.session)

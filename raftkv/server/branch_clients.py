@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raftkv.branches.table import BranchHeader, headers_of
+from raftkv.errors import RaftKVError, refused_retry
 from raftkv.machine.batch import FENCE, Group
 from raftkv.machine.machine import StateMachine
 from raftkv.rules import versioned
@@ -67,12 +68,15 @@ class BranchClients:
                     if (error := row.deselection_error()) is None:
                         kept.append(row)
                     else:
-                        row.fail(error)
+                        self._refuse(row, error)
             elif request.group is None or request.group.kind != FENCE:  # a refused entry returns its old fences
                 kept.append(request)
         if not (self._known and self._is_live()):
             return kept
         return [*fences_for(kept, self._known, self._machine.cluster_version), *kept]
+
+    def _refuse(self, row: PendingRequest, error: RaftKVError) -> None:
+        row.fail(refused_retry(error) if row.group is not None and self._machine.may_have_run(row.group) else error)
 
 
 @versioned

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from raftkv.access.permissions import Rights
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
-from raftkv.errors import CommandError
+from raftkv.errors import NO_DATABASE, CommandError
 from raftkv.fast import ClientSocket
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 from raftkv.server.client_state.memory import Recipient
@@ -291,7 +291,7 @@ class Client:
 
     def no_database_error(self) -> CommandError:
         """Return the reply to a data command while :attr:`deselected` is set."""
-        return CommandError(f"{self.deselected}, so this connection has no database; choose one with SELECT")
+        return CommandError(f"{self.deselected}, {NO_DATABASE}")
 
     def copy_handshake(self, source: Client) -> None:
         """Copy the handshake state (name, user, protocol, database, library) from ``source``."""

@@ -10,7 +10,14 @@ from raftkv.server.connections.across_slots import (
     transaction_of,
     watch_across_slots,
 )
-from raftkv.server.connections.admission import admit, allows_fast_path, authorize, ends_transaction, is_cluster_wide
+from raftkv.server.connections.admission import (
+    admit,
+    allows_fast_path,
+    authorize,
+    ends_transaction,
+    is_cluster_wide,
+    parse_run,
+)
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, close_if_disconnected, has_hung_up, run_blocking
 from raftkv.server.connections.cached_reads import Tracker
@@ -25,7 +32,6 @@ from raftkv.server.connections.relayed import Relay, connect_as, identity_of, re
 from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline
 from raftkv.server.connections.reply_writer import address_of
 from raftkv.server.connections.routing import MovedError, Routing, moved_to, returns_data
-from raftkv.server.connections.sessions import parse_run
 from raftkv.server.connections.state import SUSPENDED
 from raftkv.server.connections.transactions import exec_
 

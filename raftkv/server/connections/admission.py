@@ -15,12 +15,13 @@ from typing import Final
 
 from raftkv.access.permissions import NEED_RIGHTS
 from raftkv.access.scripts import as_unrestricted, ask_for_reads, mark_proxied, script_wrapper, wrap_script
+from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler, not_alone_error
 from raftkv.commands.registry import Argv, Command, unknown_command_message
 from raftkv.commands.scripts.evaluation import no_debugger_error
-from raftkv.errors import NOW_SHARDED, AuthError, BusyError, CommandError, RaftKVError
+from raftkv.errors import NOW_SHARDED, AuthError, BusyError, CommandError, RaftKVError, refused_retry
 from raftkv.fast.plain import ScannedGroup
-from raftkv.machine.batch import SESSION_ID_BYTES, WATCH
+from raftkv.machine.batch import SESSION_ID_BYTES, WATCH, SessionRequest
 from raftkv.machine.packed import key_positions
 from raftkv.machine.sessions import SessionError
 from raftkv.protocol.parser import parse_commands
@@ -73,8 +74,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         )
     if _has_missed_sharding(node, client) and not _may_miss_sharding(client, command):
         raise BusyError(NOW_SHARDED)
-    if client.deselected and _uses_selected_database(resolved):
-        raise client.no_database_error()
+    if client.deselected:
+        _check_deselected(node, client, resolved)
     if client.transaction is not None and ("no_multi" in command.flags or selects_branch(command, argv)):
         raise CommandError("Command not allowed inside a transaction")
     if client.transaction is not None and is_cluster_wide(node, client, command):
@@ -155,6 +156,37 @@ def _may_miss_sharding(client: Client, command: Command) -> bool:
 
 def _inner_command(resolved: ResolvedCommand) -> Command:
     return resolved.wrapped.command if isinstance(resolved.wrapped, ResolvedCommand) else resolved.command
+
+
+def _check_deselected(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> None:
+    """Refuse a command that needs a database. A retry gets UNKNOWN, because its branch may have been merged."""
+    if client.transaction_failed and ends_transaction(resolved) and _may_have_run(node, client, resolved):
+        leave_transaction(client)
+        raise refused_retry(client.no_database_error())
+    if _uses_selected_database(resolved):
+        error = client.no_database_error()
+        raise refused_retry(error) if _may_have_run(node, client, resolved) else error
+
+
+def _may_have_run(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> bool:
+    if resolved.command.name == ONCE:
+        return node.machine.idempotency.has_key(client.user, resolved.argv[1])
+    return resolved.wrapped is not None and node.machine.sessions.may_have_run(parse_run(resolved.argv))
+
+
+def parse_run(argv: Argv) -> SessionRequest:
+    """Return the session and sequence numbers of RAFT.SESSION RUN. Raises CommandError."""
+    try:
+        identity = bytes.fromhex(argv[2].decode())
+        if len(identity) == 2 * SESSION_ID_BYTES:  # with its signature
+            identity = identity[:SESSION_ID_BYTES]
+    except ValueError:
+        identity = b""
+    if len(identity) != SESSION_ID_BYTES:
+        raise CommandError(f"session id must be {2 * SESSION_ID_BYTES} hex digits, as RAFT.SESSION OPEN returns")
+    sequence = parse_int(argv[3], "session sequence must be a positive integer", low=1)
+    acknowledged = parse_int(argv[4], "acknowledged sequence must be below the sequence", low=0, high=sequence - 1)
+    return SessionRequest(identity, sequence, acknowledged)
 
 
 def _uses_selected_database(resolved: ResolvedCommand) -> bool:

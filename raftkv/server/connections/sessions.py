@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler
-from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.fast.plain import WRITE
-from raftkv.machine.batch import OPEN, SESSION_ID_BYTES, Group, SessionRequest
+from raftkv.machine.batch import OPEN, Group
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
 from raftkv.server.connections.across_slots import run_cluster_wide
-from raftkv.server.connections.admission import is_cluster_wide
+from raftkv.server.connections.admission import is_cluster_wide, parse_run
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.connection import PENDING, Connection
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
@@ -75,18 +73,3 @@ def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> b
     if wrapped.command.takes_session:
         return False
     return blocking_timeout_ms(client, wrapped) is None and cluster_wide_handler(wrapped.command) is None
-
-
-def parse_run(argv: Argv) -> SessionRequest:
-    """Return the session and sequence numbers of RAFT.SESSION RUN. Raises CommandError."""
-    try:
-        identity = bytes.fromhex(argv[2].decode())
-        if len(identity) == 2 * SESSION_ID_BYTES:  # with its signature
-            identity = identity[:SESSION_ID_BYTES]
-    except ValueError:
-        identity = b""
-    if len(identity) != SESSION_ID_BYTES:
-        raise CommandError(f"session id must be {2 * SESSION_ID_BYTES} hex digits, as RAFT.SESSION OPEN returns")
-    sequence = parse_int(argv[3], "session sequence must be a positive integer", low=1)
-    acknowledged = parse_int(argv[4], "acknowledged sequence must be below the sequence", low=0, high=sequence - 1)
-    return SessionRequest(identity, sequence, acknowledged)

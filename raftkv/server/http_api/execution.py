@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.request_memory import new_budget
-from raftkv.errors import RaftKVError
+from raftkv.errors import RaftKVError, refused_retry
 from raftkv.protocol import typed
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
@@ -52,13 +52,13 @@ async def run(
     if plan.validate is not None:
         machine = connection.node.machine
         plan.validate(new_budget(Context(machine.keyspace, growth=machine.runner.growth)))
-    if params.db != "0":
-        await connection.select(params.db)
-    if connection.client.eventual and plan.needs_consensus:
-        raise not_eventual(plan.needs_consensus)
-    if plan.checked_form and _may_have_hooks(connection):
-        plan = replace(plan, commands=plan.checked_form)
     try:
+        if params.db != "0":
+            await connection.select(params.db)
+        if connection.client.eventual and plan.needs_consensus:
+            raise not_eventual(plan.needs_consensus)
+        if plan.checked_form and _may_have_hooks(connection):
+            plan = replace(plan, commands=plan.checked_form)
         if isinstance(params, ReadParams):
             reply = await _read(connection, plan, params.consistency, headers)
         elif name is None:
@@ -66,6 +66,9 @@ async def run(
         else:
             reply = await _write_once(connection, plan, name, headers)
     except ProblemError as error:
+        client, cache = connection.client, connection.node.machine.idempotency
+        if client.deselected and error.definite and name is not None and cache.has_key(client.user, name):
+            raise to_problem(refused_retry(error)) from None
         if error.code == "ERR":
             raise ProblemError(plan.failure, error.message, definite=error.definite) from None
         raise

@@ -172,3 +172,45 @@ def test_requests_in_flight_for_a_dropped_branch_do_not_reach_the_next_one(make_
         assert clients[0].request("GETSET", "k", "meant") == b"new"
         assert clients[1].request("BRANCH.DROP", "new") == 1
     cluster.wait_converged()
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["RAFT.SESSION RUN {session} {number} 0 INCR n"],
+        ["MULTI", "INCR n", "RAFT.SESSION RUN {session} {number} 0 EXEC"],
+        ["MULTI", "INCR n", "RAFT.ONCE {number} fingerprint"],
+    ],
+)
+def test_a_retry_after_the_drop_is_not_told_that_nothing_was_done(make_cluster, lines):
+    cluster = make_cluster(1)
+    wait_for_version(cluster)
+    with cluster.connect(0) as client:
+
+        def attempt(number):
+            return [client.call(*line.format(session=session, number=number).split()) for line in lines][-1]
+
+        session = client.request("RAFT.SESSION", "OPEN").decode()
+        client.request("SELECT", client.request("BRANCH.CREATE", "b"))
+        attempt(1)
+        client.request("BRANCH.MERGE", "b")
+        client.request("BRANCH.DROP", "b")
+        assert attempt(1).startswith("UNKNOWN")
+        assert attempt(2).startswith(("ERR branch 'b' was dropped", "EXECABORT"))
+        client.call("SELECT", "branch:b")
+        assert attempt(1).startswith("UNKNOWN")
+        client.request("SELECT", 0)
+        assert client.request("GET", "n") == b"1"
+
+
+def test_a_retry_over_http_after_the_drop_is_not_told_that_nothing_was_done(tmp_path):
+    with serving(tmp_path, 1) as (cluster, (web,)):
+
+        def attempt(name):
+            return web("POST /kv/k?db=branch:b", {"value": "v"}, **{"Idempotency-Key": name})
+
+        ask(cluster, "BRANCH.CREATE", "b")
+        assert attempt("first").ok
+        ask(cluster, "BRANCH.DROP", "b")
+        assert attempt("first").status == 504
+        assert attempt("second").refused == (400, "INVALID")

@@ -576,3 +576,19 @@ def test_reads_send_the_newest_token_and_discard_its_reply():
 def test_an_unknown_mode_is_refused(reads):
     with pytest.raises(ValueError, match="not one of linearizable"):
         PolicyDriver(reads=reads)
+
+
+NO_DATABASE = "branch 'b' was dropped, so this connection has no database; choose one with SELECT"
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        Outcome((), ResponseError("ERR no such branch 'b'"), sent=False),
+        [ResponseError(f"ERR {NO_DATABASE}")],
+        [ResponseError(f"UNKNOWN an earlier attempt may have been applied, but {NO_DATABASE}")],
+    ],
+)
+def test_a_lost_write_stays_unknown_if_its_branch_is_gone(refusal):
+    [reply] = PolicyDriver().run([write()], [SESSION], LOST, refusal)
+    assert isinstance(reply, UnknownOutcomeError)

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import DroppedBranchError
-from raftkv.machine.batch import FENCE, groups
+from raftkv.machine.batch import FENCE, OPEN, Group, SessionRequest, groups
 from raftkv.server.branch_clients import BranchClients
+from raftkv.server.client_state import PendingGroup
 from raftkv.versions import V10
+from tests.unit.branches.test_fences import in_branch
 from tests.unit.server.test_forward_session import Cluster, Write
 
 REPLACE = [b"BRANCH.DROP", b"old"], [b"BRANCH.CREATE", b"new"]
@@ -84,3 +86,21 @@ def test_an_older_cluster_logs_no_fence(cluster):
     submit(cluster.a)
     cluster.run_loop()
     assert FENCE not in [group.kind for group in groups(cluster.a.proposed[0][0])]
+
+
+def test_a_retry_that_waits_for_the_entry_of_the_drop_gets_an_indefinite_error(cluster):
+    client, outcomes = SimpleNamespace(deselected="", no_database_error=DroppedBranchError), []
+
+    def send(*sent):
+        for group in sent:
+            request = PendingGroup(group, None, 2, lambda result, error: outcomes.append(error or result), client)
+            cluster.a.forwarder.submit(request)
+        cluster.settle()
+
+    send(Group(OPEN, 0, 0, b"", numbers=(60_000,)))
+    session = bytes.fromhex(outcomes[0].decode())
+    first, second = (in_branch("INCR n", run=SessionRequest(session, sequence, 0)) for sequence in (1, 2))
+    send(first)
+    cluster.a.write(*REPLACE)
+    send(first, second)
+    assert [error.code for error in outcomes[2:]] == ["UNKNOWN", "ERR"]

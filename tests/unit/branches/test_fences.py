@@ -1,0 +1,62 @@
+"""What apply does with the groups behind a FENCE."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.errors import DroppedBranchError
+from raftkv.machine.batch import FENCE, OPEN, PLAIN, TXN, Group, SessionRequest
+from raftkv.machine.blocked_clients import block_group
+from raftkv.machine.idempotency import idempotent_group
+from raftkv.protocol.encoder import encode_commands
+from raftkv.versions import V11
+from tests.unit.machine.test_blocked_clients import BlockingHarness, words
+
+OLD = Group(FENCE, 15, 0, b"", numbers=(1,))
+REPLACE = "BRANCH.MERGE old; BRANCH.DROP old; BRANCH.CREATE new"
+
+
+def branched(version: int = V11) -> BlockingHarness:
+    stage = BlockingHarness(version)
+    stage.do("RPUSH q a b; BRANCH.CREATE old")
+    return stage
+
+
+def in_branch(text: str, kind: int = PLAIN, run: SessionRequest | None = None) -> Group:
+    return Group(kind, 15, text.count(";") + 1, encode_commands([*map(words, text.split(";"))]), run=run)
+
+
+def open_session(stage: BlockingHarness) -> bytes:
+    return bytes.fromhex(stage.apply(Group(OPEN, 0, 0, b"", numbers=(60_000,)))[0].decode())
+
+
+@pytest.mark.parametrize("kind", [PLAIN, TXN])
+def test_a_retry_gets_its_stored_reply_and_the_next_request_is_refused(kind):
+    session = open_session(stage := branched())
+    first, second = (in_branch("INCR n", kind, SessionRequest(session, sequence, 0)) for sequence in (1, 2))
+    _, reply = stage.apply(OLD, first)
+    stage.do(REPLACE)
+    _, again, refused = stage.apply(OLD, first, second)
+    assert (again, type(refused)) == (reply, DroppedBranchError)
+    stage.now_ms += 60_000
+    assert stage.apply(OLD, first)[1].code == "SESSIONEXPIRED"
+    assert stage.apply(in_branch("GET n")) == [[b"1"]]
+
+
+def test_a_known_idempotency_key_gets_its_stored_reply():
+    stage, options = branched(), {"database": 15, "proto": 2, "window_ms": 1000, "capacity": 9999}
+    first, second = (idempotent_group(b"user", name, b"", [words("INCR n")], **options) for name in (b"a", b"b"))
+    _, (index, _, replies) = stage.apply(OLD, first)
+    stage.do(REPLACE)
+    _, again, refused = stage.apply(OLD, first, second)
+    assert (again, type(refused)) == ([index, 1, replies], DroppedBranchError)
+
+
+@pytest.mark.parametrize("origin", [b"n1/a", b"n2/b"])
+def test_a_retried_pop_gets_its_element(origin):
+    run = SessionRequest(open_session(stage := branched()), 1, 0)
+    stage.apply(OLD, block_group(b"n1/a", 1, 1, 0, 15, words("BLPOP q 0"), run))
+    stage.take()
+    stage.do(REPLACE)
+    stage.apply(OLD, block_group(origin, 1, 1, 0, 15, words("BLPOP q 0"), run))
+    assert stage.take() == {1: [b"q", b"a"]}
