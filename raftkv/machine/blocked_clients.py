@@ -693,6 +693,20 @@ class BlockedClients:
             if blocked.database == database:
                 self._complete(blocked, UnblockedError(reason))
         self._ready = {db_key: None for db_key in self._ready if db_key[0] != database}
+        self._forget_pops(self._keyspace, database)
+
+    @versioned
+    def _forget_pops(self, _keyspace: Keyspace, database: int) -> None:
+        """Keep undelivered elements from being put back into a database that no longer holds their keys."""
+        for blocked in (command for clients in self.by_origin.values() for command in clients.values()):
+            if blocked.database == database and blocked.reply is not None:
+                self._count(blocked, -1)
+                blocked.undo = []
+                if blocked.is_batch:
+                    outcome = decode_outcome(blocked.reply[0])
+                    outcome.dropped = [*range(len(outcome.replies))]
+                    blocked.reply = encode_msgpack(outcome), b""
+                self._count(blocked, 1)
 
     def expire_timeouts(self, now_ms: int) -> None:
         """Send the timeout reply to the commands whose deadline has passed."""

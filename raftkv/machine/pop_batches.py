@@ -53,7 +53,9 @@ class Outcome(msgspec.Struct, array_like=True):
     stopped: dict[int, int]
     """For each row that did not finish, the number of commands that ran."""
     dropped: list[int]
-    """The rows whose pops have been undone, because their replies will not be delivered."""
+    """The rows whose pops have been undone, because their replies will not be delivered, or all rows once their branch
+    is gone.
+    """
 
 
 decode_rows: Final = msgspec.msgpack.Decoder(list[EqualRows]).decode

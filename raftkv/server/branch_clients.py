@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raftkv.branches.table import BranchHeader, headers_of
-from raftkv.errors import RaftKVError, refused_retry
-from raftkv.machine.batch import FENCE, Group
+from raftkv.errors import DroppedBranchError, RaftKVError, refused_retry
+from raftkv.machine.batch import FENCE, WAITING, Group
 from raftkv.machine.machine import StateMachine
 from raftkv.rules import versioned
 from raftkv.server.client_state import SMALL_BYTES, ClientRegistry, PendingGroup, PendingRequest
@@ -36,6 +36,8 @@ class BranchClients:
         self._clients, self._waiting = clients, waiting
         self._is_live = is_live
         self._known: list[BranchHeader] = headers_of(machine.keyspace)
+        self.is_orphaned: Callable[[Group], bool] = lambda _group: False
+        """Finds the blocking commands that must not run. Their requests do not name their clients."""
         self.dropped: set[int] = set()
         """The databases in which this node has seen a branch disappear."""
 
@@ -63,13 +65,16 @@ class BranchClients:
             return requests
         kept: list[PendingRequest] = []
         for request in requests:
+            group = request.group
             if request.database in self.dropped and any(client.deselected for client in request.clients):
                 for row in request.split():
                     if (error := row.deselection_error()) is None:
                         kept.append(row)
                     else:
                         self._refuse(row, error)
-            elif request.group is None or request.group.kind != FENCE:  # a refused entry returns its old fences
+            elif request.database in self.dropped and group and group.kind == WAITING and self.is_orphaned(group):
+                self._refuse(request, DroppedBranchError())
+            elif group is None or group.kind != FENCE:  # a refused entry returns its old fences
                 kept.append(request)
         if not (self._known and self._is_live()):
             return kept

@@ -21,10 +21,10 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from raftkv.commands.registry import Argv
-from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.errors import NO_DATABASE, RaftKVError, UnknownOutcomeError, refused_retry
 from raftkv.machine.authors import NO_AUTHOR
-from raftkv.machine.batch import Group, SessionRequest
-from raftkv.machine.blocked_clients import BlockedCommand, block_group, leave_group, unblock_group
+from raftkv.machine.batch import Group, SessionRequest, commands_in
+from raftkv.machine.blocked_clients import ASK, TRY, BlockedCommand, block_group, leave_group, unblock_group
 from raftkv.machine.pop_batches import decode_outcome
 from raftkv.replicator import Applied
 from raftkv.server.blocking.pop_batch import NIL, PopBatch
@@ -74,6 +74,8 @@ class BlockedRequest:
     recipient: Recipient = Recipient.CLIENT
     lock: bytes = b""
     """The transaction that holds the keys for the command, which then does not wait."""
+    has_lost_database: Callable[[], bool] = bool
+    """Returns whether the client's branch has been dropped."""
     deadline: float = math.inf
     logged_at: float = math.inf
     """The index of the first log entry that is known to hold the command."""
@@ -282,6 +284,14 @@ class BlockedClients:
             if slot.request is not None:
                 self._submit(slot)
 
+    def is_orphaned(self, group: Group) -> bool:
+        """Return whether a WAITING group would run commands for a client of this node that has left or lost its branch."""
+        name, origin, *args = commands_in(group)[0]
+        if name not in {ASK, TRY} or origin != self.origin:
+            return False
+        slot = self._slots.get(int(args[0]))
+        return slot is None or slot.request is None or slot.request.has_lost_database()
+
     def _submit(self, slot: ClientSlot) -> None:
         request = slot.request
         if request is None or slot.is_submitting:
@@ -316,8 +326,11 @@ class BlockedClients:
         """Handle the outcome of submitting a blocking command to the leader.
 
         The command may have been submitted several times. The client gets an error only if every attempt definitely
-        failed.
+        failed, or if its branch is gone.
         """
+        if isinstance(request, BlockedRequest) and error is not None and error.message.endswith(NO_DATABASE):
+            self._finish(slot, None, refused_retry(error) if slot.maybe_logged and error.definite else error)
+            return
         if error is None or not error.definite:
             slot.maybe_logged = True
             if isinstance(request, BlockedRequest):

@@ -56,6 +56,10 @@ class PopBatch:
         """Return those of ``rows`` whose clients can no longer get a reply. ``is_late`` says that none is due yet."""
         raise NotImplementedError
 
+    def has_lost_database(self) -> bool:
+        """Return whether the branch of any row may have been dropped."""
+        return False
+
     def complete(self, rows: Sequence[int], replies: list[bytes]) -> None:
         """Deliver the replies to all commands of ``rows``."""
         raise NotImplementedError

@@ -114,6 +114,7 @@ def run_blocking(
     request = BlockedRequest(
         argv, client.db, timeout_ms, done, on_blocked, run, on_late, recipient, connection.pop_lock
     )
+    request.has_lost_database = lambda: bool(client.deselected)
     node.blocked_clients.block(client.id, request)
 
 

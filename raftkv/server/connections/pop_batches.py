@@ -205,6 +205,10 @@ class _ConnectionBatch(PopBatch):
             self._awaiting.add(row)
         return is_gone
 
+    def has_lost_database(self) -> bool:
+        # A closed connection is not told of a drop. The other rows of a refused batch run on their own.
+        return bool(self._dropped) or any(client.deselected or client.closing for client in self._shared.clients)
+
     def complete(self, rows: Sequence[int], replies: list[bytes]) -> None:
         shared = self._shared
         self._reply(shared if len(rows) == len(shared.rows) else shared.select(rows), replies)

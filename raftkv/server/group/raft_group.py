@@ -323,6 +323,7 @@ class RaftGroup(Component):
         self._branch_clients = BranchClients(
             machine, process.clients, self.forwarder.waiting, is_live, self.watch_service.on_branch_dropped
         )
+        self._branch_clients.is_orphaned = self.blocking.clients.is_orphaned
         machine.on_copies, self._proposer.fence = self._branch_clients.update, self._branch_clients.fence
         self.database_claims = DatabaseClaims(raft, machine, process.clients, self.forwarder.submit)
         self.past = PastReader(

@@ -214,3 +214,54 @@ def test_a_retry_over_http_after_the_drop_is_not_told_that_nothing_was_done(tmp_
         ask(cluster, "BRANCH.DROP", "b")
         assert attempt("first").status == 504
         assert attempt("second").refused == (400, "INVALID")
+
+
+def test_blocking_commands_that_wait_for_a_leader_do_not_reach_the_next_branch(make_cluster):
+    cluster = make_cluster(faults="yes", request_timeout_ms=30_000)
+    wait_for_version(cluster)
+    follower = cluster.follower()
+    with ExitStack() as stack:
+        admin = stack.enter_context(cluster.connect(cluster.leader()))
+        admin.request("RPUSH", "q", *"abcd")
+        admin.request("BRANCH.CREATE", "old")
+        clients = _, batched, waiting = [stack.enter_context(cluster.connect(follower)) for _ in range(3)]
+        for client in clients:
+            client.request("SELECT", "branch:old")
+        batched.request("BLPOP", "q", 0)  # it finds data at once, so its next pop joins a batch
+        waiting.send(encode_commands([[b"BLPOP", b"later", b"0"]]))
+        wait_until(lambda: "blocked_clients:1" in str(batched.request("INFO", "clients")), "the client to block")
+        admin.request("FAULT", "CUT", cluster.members[follower].node_id)
+        wait_until(lambda: "link_status:down" in str(batched.request("INFO", "replication")), "the loss of the leader")
+        for client in clients[:2]:
+            client.send(encode_commands([[b"BLPOP", b"q", b"0"]]))
+        admin.request("BRANCH.DROP", "old")
+        admin.request("RPUSH", "later", "x")
+        admin.request("SELECT", admin.request("BRANCH.CREATE", "new"))
+        admin.request("FAULT", "HEAL")
+
+        assert [reply for client in clients if "was dropped" not in str(reply := client.read())] == []
+        assert [admin.request("LLEN", key) for key in ("q", "later")] == [4, 1]
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_a_pop_that_waits_for_the_entry_of_the_drop_does_not_reach_the_next_branch(make_cluster, is_batched):
+    cluster = make_cluster(election_timeout_ms=5000)
+    wait_for_version(cluster)
+    leader = cluster.leader()
+    with cluster.connect(leader) as admin, cluster.connect(leader) as client, cluster.connect(leader) as other:
+        admin.request("RPUSH", "q", "a", "b")
+        client.request("SELECT", admin.request("BRANCH.CREATE", "old"))
+        if is_batched:
+            client.request("BLPOP", "q", 0)
+        for follower in (followers := {0, 1, 2} - {leader}):
+            cluster.pause(follower)
+        for sender, lines in ((admin, [b"BRANCH.DROP old", b"BRANCH.CREATE new"]), (client, [b"BLPOP q 0"])):
+            sender.send(encode_commands([line.split() for line in lines]))
+            for _ in range(3):  # each takes an iteration of the node's event loop
+                other.request("PING")
+        for follower in followers:
+            cluster.resume(follower)
+
+        assert "was dropped" in str(client.read())
+        other.request("SELECT", "branch:new")
+        assert other.request("LLEN", "q") == 2

@@ -6,10 +6,10 @@ import pytest
 
 from raftkv.errors import DroppedBranchError
 from raftkv.machine.batch import FENCE, OPEN, PLAIN, TXN, Group, SessionRequest
-from raftkv.machine.blocked_clients import block_group
+from raftkv.machine.blocked_clients import block_group, leave_group, try_group
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.protocol.encoder import encode_commands
-from raftkv.versions import V11
+from raftkv.versions import V10, V11
 from tests.unit.machine.test_blocked_clients import BlockingHarness, words
 
 OLD = Group(FENCE, 15, 0, b"", numbers=(1,))
@@ -60,3 +60,14 @@ def test_a_retried_pop_gets_its_element(origin):
     stage.do(REPLACE)
     stage.apply(OLD, block_group(origin, 1, 1, 0, 15, words("BLPOP q 0"), run))
     assert stage.take() == {1: [b"q", b"a"]}
+
+
+@pytest.mark.parametrize(("version", "left"), [(V10, [b"a", b"a", b"b"]), (V11, [b"a", b"b"])])
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_an_undelivered_element_is_not_put_back_into_the_next_branch(is_batch, version, left):
+    stage, pop = branched(version), words("BLPOP q 0")
+    batch = try_group(b"n1/a", 1, 1, 15, 2, [(encode_commands([pop]), 1, 1)])
+    stage.apply(batch if is_batch else block_group(b"n1/a", 1, 1, 0, 15, pop))
+    stage.do("BRANCH.DROP old; BRANCH.CREATE new")
+    stage.apply(leave_group(b"n1/a", 1, 0))
+    assert stage.apply(in_branch("LRANGE q 0 -1")) == [[left]]
