@@ -500,6 +500,13 @@ class Command:
         """Return the declaration with the arity, keys and flags that the command has in a cluster version."""
         return self
 
+    @property
+    def uses_database(self) -> bool:
+        """Whether the command needs the selected database."""
+        if self.group == "branches":  # their names are global
+            return self.name == "BRANCH.CREATE"
+        return self.scope == "data" or self.name == "MIGRATE"
+
     @versioned
     def is_unknown_in(self, _version: int) -> bool:
         """Return whether a log entry of a cluster version treats the command as unknown."""

@@ -23,7 +23,7 @@ import raftkv.commands
 import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
-from raftkv.branches.table import BranchHeader, find_branch, has_branch
+from raftkv.branches.table import BranchHeader, find_branch, has_branch, headers_of
 from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish, ScriptSampler, Watchdog
 from raftkv.commands.request_memory import ELEMENT_BYTES
@@ -276,6 +276,8 @@ class StateMachine:
         self._group: Group | None = None
         self._ordinal = -1
         """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""
+        self._fenced_database: int | None = None
+        """The database of that group, if it follows a FENCE."""
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Requester]]]] = {}
 
     def _alarms_changed(self) -> None:
@@ -540,7 +542,12 @@ class StateMachine:
         if not ((branch is not None and has_branch(self.keyspace, branch)) or self.may_have_run(group)):
             return DroppedBranchError()
         self._ordinal -= 1  # the call below counts the group again
-        return self._run_groups(context, [group], owners, needs_replies)[0]
+        self._fenced_database = group.database
+        try:
+            return self._run_groups(context, [group], owners, needs_replies)[0]
+        finally:
+            self._fenced_database = None
+            self.runner.set_dropped(None)
 
     def may_have_run(self, group: Group) -> bool:
         """Return whether an earlier attempt of a group may have been applied. Such a group runs no command."""
@@ -863,6 +870,10 @@ class StateMachine:
         runner.removal_observers = [*others, observer] if wanted and removals_only else others
 
     def _all_changed(self, database: int) -> None:
+        if database == self._fenced_database:  # the group drops its own branch, or creates the next one
+            is_branch = any(header.database == database for header in headers_of(self.keyspace))
+            self.runner.set_dropped(None if is_branch else database)
+            self.keyspace.on_rollback(self.runner.set_dropped, database if is_branch else None)
         self.watches.all_changed(database)
         changed = self.keyspace.databases[database]
         tables = [*map(changed.bucket, changed.used_slots())]  # at the commit, the database may no longer have them

@@ -20,7 +20,14 @@ from raftkv.commands.held_values import admit_values
 from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
 from raftkv.commands.request_memory import check_growth, new_budget
-from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
+from raftkv.errors import (
+    CommandError,
+    DroppedBranchError,
+    InvariantError,
+    LimitError,
+    OutOfMemoryError,
+    UnknownOutcomeError,
+)
 from raftkv.fast import decode_scalars, parse, total_length
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
@@ -127,6 +134,7 @@ class Runner:
         """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
         self.full = False
         """Whether memory is full. Commands that may use space are then refused, unless their context overrides it."""
+        self._dropped: int | None = None
         self._reads = frozenset(
             name for name, command in TABLE.items() if "readonly" in command.flags and not command.subcommands
         )
@@ -165,11 +173,12 @@ class Runner:
         The dispatch table is rebuilt here, so the hot path needs no check of its own.
         """
         self.refusal = refusal
-        self._accepts_writes = refusal is None and not self.full
+        self._accepts_writes = refusal is None and not self.full and self._dropped is None
         self._versioned = {
             name: (command.function, command.arity)
             for name, command in TABLE.items()
             if command.scope == "data"
+            and self._dropped is None
             and not command.subcommands
             and (self._accepts_writes or not (takes_space(command) or (self.full and command.write)))
         }
@@ -183,9 +192,15 @@ class Runner:
             self.full = full
             self.set_refusal(self.refusal)
 
+    def set_dropped(self, database: int | None) -> None:
+        """Refuse the commands that use ``database``, whose branch the running group has dropped. None ends that."""
+        if database != self._dropped:
+            self._dropped = database
+            self.set_refusal(self.refusal)
+
     def transaction_refusal(self, commands: Sequence[Argv]) -> CommandError | None:
         """Return the EXECABORT error for a transaction in which a command would be refused, otherwise None."""
-        if self._accepts_writes or not any_takes_space(commands):
+        if (self.refusal is None and not self.full) or not any_takes_space(commands):
             return None
         return CommandError(f"Transaction discarded because of: {self.refusal or OutOfMemoryError()}", code="EXECABORT")
 
@@ -360,6 +375,9 @@ class Runner:
 
     def _run_any(self, context: Context, argv: Argv) -> Reply:
         command = lookup(argv)
+        # A running script goes on, because its commands pass through here only on some replicas.
+        if context.db_index == self._dropped and command.uses_database and not context.in_script:
+            return DroppedBranchError()
         if self.refusal is not None and takes_space(command):
             return self.refusal
         if context.out_of_memory and takes_space(command):

@@ -163,7 +163,7 @@ def _check_deselected(node: ConnectionHost, client: Client, resolved: ResolvedCo
     if client.transaction_failed and ends_transaction(resolved) and _may_have_run(node, client, resolved):
         leave_transaction(client)
         raise refused_retry(client.no_database_error())
-    if _uses_selected_database(resolved):
+    if _inner_command(resolved).uses_database:
         error = client.no_database_error()
         raise refused_retry(error) if _may_have_run(node, client, resolved) else error
 
@@ -187,13 +187,6 @@ def parse_run(argv: Argv) -> SessionRequest:
     sequence = parse_int(argv[3], "session sequence must be a positive integer", low=1)
     acknowledged = parse_int(argv[4], "acknowledged sequence must be below the sequence", low=0, high=sequence - 1)
     return SessionRequest(identity, sequence, acknowledged)
-
-
-def _uses_selected_database(resolved: ResolvedCommand) -> bool:
-    command = _inner_command(resolved)
-    if command.group == "branches":  # their names are global
-        return command.name == "BRANCH.CREATE"
-    return command.scope == "data" or command.name == "MIGRATE"
 
 
 def _owns_session(client: Client, session: bytes) -> bool:

@@ -8,6 +8,7 @@ from raftkv.errors import DroppedBranchError
 from raftkv.machine.batch import FENCE, OPEN, PLAIN, TXN, Group, SessionRequest
 from raftkv.machine.blocked_clients import block_group, leave_group, try_group
 from raftkv.machine.idempotency import idempotent_group
+from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.versions import V10, V11
 from tests.unit.machine.test_blocked_clients import BlockingHarness, words
@@ -71,3 +72,24 @@ def test_an_undelivered_element_is_not_put_back_into_the_next_branch(is_batch, v
     stage.do("BRANCH.DROP old; BRANCH.CREATE new")
     stage.apply(leave_group(b"n1/a", 1, 0))
     assert stage.apply(in_branch("LRANGE q 0 -1")) == [[left]]
+
+
+@pytest.mark.parametrize("kind", [PLAIN, TXN])
+@pytest.mark.parametrize("drop", ["BRANCH.DROP old", "FLUSHALL"])
+@pytest.mark.parametrize("has_replies", [False, True])  # only a pipeline without them takes the fast path
+def test_writes_behind_a_drop_in_their_group_are_refused(kind, drop, has_replies):
+    stage = BlockingHarness(V11)
+    stage.machine = StateMachine(collect_replies=has_replies)
+    stage.do("BRANCH.CREATE old")
+    group = in_branch(f"SET a 1; {drop}; SET b 1; EVAL redis.call('SET','c',1) 0; BRANCH.CREATE x; BRANCH.LIST", kind)
+    _, replies = stage.apply(OLD, group)
+    assert stage.machine.keyspace[15].size == 0
+    if has_replies:
+        assert [*map(type, replies[2:])] == [DroppedBranchError] * 3 + [list]
+    stage.apply(in_branch("SET k 1"))  # from a client that has selected the number since
+    assert stage.machine.keyspace[15].size == 1
+
+
+def test_a_transaction_may_replace_its_branch_and_select_the_new_one():
+    group = in_branch("BRANCH.DROP old; SELECT 0; INCR n; BRANCH.CREATE new; SELECT 15; INCR n", TXN)
+    assert branched().apply(OLD, group)[1][-1] == 2
