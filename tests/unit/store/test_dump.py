@@ -11,7 +11,7 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 from raftkv.errors import InvariantError
-from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet
+from raftkv.fast import FORM, HashValue, IndexedSet, ListValue, ZSet
 from raftkv.store.digest import digest_of
 from raftkv.store.dump import CHUNK_BYTES, dump
 from raftkv.store.dump_format import EXTENSIONS_VERSION
@@ -186,7 +186,7 @@ def test_corruption_is_reported_with_its_cause(stream: bytes, text: str) -> None
 
 
 FORKED = """
-import gc, os, pathlib
+import gc, os, pathlib, sys
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import Keyspace
 
@@ -195,7 +195,7 @@ def private_dirty_kib():
     return next(int(line.split()[1]) for line in lines if line.startswith("Private_Dirty:"))
 
 keyspace = Keyspace()
-for number in range(150_000):
+for number in range(int(sys.argv[1])):
     keyspace[0].set(b"key:%012d" % number, b"%064d" % number)
 gc.collect()
 gc.freeze()
@@ -208,15 +208,20 @@ os.wait()
 """
 
 
+def dump_in_a_child(keys: int) -> tuple[int, int]:
+    """Return the KiB that the child has copied, and the size of its dump."""
+    dirty_kib, size = subprocess.check_output([sys.executable, "-c", FORKED, str(keys)], timeout=60).split()
+    return int(dirty_kib), int(size)
+
+
 @pytest.mark.extended
 def test_dump_in_a_forked_child_copies_few_pages():
     """Taking a reference to a key or value would dirty its page, and copy-on-write would duplicate the data set.
 
     This runs in a fresh process, because new allocations in a fragmented heap would dirty shared pages too.
     """
-    output = subprocess.run(
-        [sys.executable, "-c", FORKED], capture_output=True, text=True, check=True, timeout=60
-    ).stdout
-    dirty_kib, size = map(int, output.split())
-    assert size > 12 << 20
-    assert dirty_kib < 8 << 10, f"{dirty_kib} KiB were copied to dump {size >> 10} KiB"
+    (dirty_kib, size), (more_dirty_kib, larger_size) = map(dump_in_a_child, (150_000, 300_000))
+    assert min(size, larger_size - size) > 12 << 20
+    assert more_dirty_kib - dirty_kib < 4 << 10
+    if FORM == "c":  # Python also dirties the table of each slot, however few keys it has
+        assert dirty_kib < 8 << 10, f"{dirty_kib} KiB were copied to dump {size >> 10} KiB"
