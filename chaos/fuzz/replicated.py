@@ -21,7 +21,7 @@ from chaos.fuzz.checks import (
 from chaos.fuzz.indexes import advance_builds, check_indexes, restart_builds
 from chaos.fuzz.spilling import EagerTier
 from raftkv.commands.registry import Argv
-from raftkv.errors import AbortedError, Position
+from raftkv.errors import AbortedError, DroppedBranchError, Position
 from raftkv.fast import MemoryAccounting, split_replies
 from raftkv.machine.batch import ORDER, PLAIN, TXN, WATCH, Group, commands_in
 from raftkv.machine.cold_keys import ColdKeys
@@ -67,6 +67,11 @@ def _is_pipeline(group: Group) -> bool:
     return group.kind == PLAIN and group.run is None
 
 
+def _has_rows(group: Group, result: Any) -> bool:
+    """A pipeline that a fence refuses has one error as its result."""
+    return _is_pipeline(group) and not isinstance(result, DroppedBranchError)
+
+
 def _requester(group: Group, proto: int, rng: Random) -> _Pipeline:
     """Return the sender of a group. Half of the pipelines are cut into the rows of a shared batch."""
     pipeline = _Pipeline([group.data], [group.commands], group.database, proto)
@@ -89,7 +94,7 @@ def _joined(requester: _Pipeline, result: Any) -> bytes:
 
 
 def _encoded(group: Group, result: Any, proto: int) -> bytes:
-    if _is_pipeline(group):
+    if _has_rows(group, result):
         return encode_many(result, proto)
     return bytes(result[proto - 2]) if group.run is not None and type(result) is tuple else encode(result, proto)
 
@@ -114,7 +119,7 @@ def _apply_as_leader(machine: StateMachine, step: Step, entry: bytes, proto: int
     results = _apply(machine, step, entry)
     machine.forget(entry)
     return [
-        _joined(requester, result[0]) if _is_pipeline(group) else _encoded(group, result, proto)
+        _joined(requester, result[0]) if _has_rows(group, result) else _encoded(group, result, proto)
         for (group, result), (requester,) in zip(results, requesters, strict=False)
     ]
 
