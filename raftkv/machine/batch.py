@@ -21,7 +21,8 @@ ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.compon
 FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the RESP bytes, see
            :mod:`raftkv.machine.origins`
 FENCE      u64 index: the entry that created the branch in ``database``. Clients' later groups for
-           it, in this entry or forwarded batch, are refused once that branch is gone
+           it, in this entry or forwarded batch, are refused once that branch is gone, except
+           for retries, which get their stored replies
 =========  =================================================================================
 
 From cluster version 10, a RUN may hold a whole pipeline, and keeps all its replies. Its inner kind is then 128 plus the
