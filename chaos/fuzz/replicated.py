@@ -23,7 +23,7 @@ from chaos.fuzz.spilling import EagerTier
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, DroppedBranchError, Position
 from raftkv.fast import MemoryAccounting, split_replies
-from raftkv.machine.batch import ORDER, PLAIN, TXN, WATCH, Group, commands_in
+from raftkv.machine.batch import FENCE, ORDER, PLAIN, TXN, WATCH, Group, commands_in
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
@@ -218,9 +218,9 @@ class Replicas:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
 
     def _may_nest(self, step: Step) -> bool:
-        """A nested WATCH leaves a locked slot to the general path."""
-        may_lock = self.follower.keyspace.locked_slots or any(group.kind == ORDER for group in step.groups)
-        may_differ = may_lock and any(group.kind == WATCH for group in step.groups)
+        """A nested WATCH leaves a locked slot to the general path. Unlike a plain one, a fence also refuses it."""
+        may_refuse = self.follower.keyspace.locked_slots or any(group.kind in {ORDER, FENCE} for group in step.groups)
+        may_differ = may_refuse and any(group.kind == WATCH for group in step.groups)
         return step.version == LATEST and not (self._has_aborted or may_differ) and step.position % 3 > 0
 
     def _build_indexes(self, index: int) -> None:
