@@ -22,6 +22,7 @@ from raftkv.server.client_state.registry import ClientRegistry, describe_client
 from raftkv.server.client_state.requests import (
     SCRIPT_NAME,
     AtomicRead,
+    IndirectGroup,
     PendingGroup,
     PendingRequest,
     by_group,
@@ -65,6 +66,7 @@ __all__ = [
     "Consistency",
     "ContainedObserver",
     "Flight",
+    "IndirectGroup",
     "NestedInput",
     "PendingGroup",
     "PendingRequest",

@@ -253,6 +253,24 @@ class PendingGroup(PendingRequest):
         self._done(None, error)
 
 
+class IndirectGroup(PendingGroup):
+    """A group that a server command commits in its client's database. It does not count as a command of that client."""
+
+    __slots__ = ("clients", "sender")
+
+    clients: Iterable[Client]
+    sender: Client | None
+
+    def __init__(
+        self, group: Group, commands: list[Argv], sender: Client | None, done: Callable[[Any, RaftKVError | None], None]
+    ) -> None:
+        super().__init__(group, commands, 2, done)
+        self.sender, self.clients = sender, () if sender is None else (sender,)
+
+    def uses_database(self) -> bool:
+        return True
+
+
 class AtomicRead(PendingGroup):
     """A request for the read path whose commands see one state. ``done`` gets the list of their replies."""
 

@@ -23,7 +23,7 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Applied
-from raftkv.server.client_state import PendingGroup, completed, slot_of_result
+from raftkv.server.client_state import IndirectGroup, completed, slot_of_result
 from raftkv.server.context import ServerContext
 from raftkv.tls.errors import explain, is_tls_failure
 
@@ -164,7 +164,8 @@ def _take_turn(context: ServerContext, claim: Claim, done: Applied) -> None:
 
 
 async def _submit(context: ServerContext, group: Group, commands: list[Argv]) -> Any:
-    result: Reply = await completed(lambda done: context.node.forwarder.submit(PendingGroup(group, commands, 2, done)))
+    submit = context.node.forwarder.submit
+    result: Reply = await completed(lambda done: submit(IndirectGroup(group, commands, context.client, done)))
     (value,) = ReplyParser().feed(encode(result, 2))
     if isinstance(value, RaftKVError):
         raise value

@@ -34,7 +34,7 @@ from raftkv.server.client_state import (
     Accounting,
     AtomicRead,
     Client,
-    PendingGroup,
+    IndirectGroup,
     ResolvedCommand,
     completed,
     error_of,
@@ -82,9 +82,9 @@ class CallRequest:
     session: SessionRequest | None
 
 
-async def propose(node: PluginHost, group: Group) -> Any:
+async def propose(node: PluginHost, group: Group, sender: Client | None = None) -> Any:
     """Commit a group of commands, and return its result as parsed RESP2. Raises the result if it is an error."""
-    result: Any = await completed(lambda done: node.forwarder.submit(PendingGroup(group, [], 2, done)))
+    result: Any = await completed(lambda done: node.forwarder.submit(IndirectGroup(group, [], sender, done)))
     (reply,) = ReplyParser().feed(result[0] if isinstance(result, tuple) else encode(result, 2))
     if isinstance(reply, RaftKVError):
         raise reply
@@ -151,10 +151,9 @@ class Attempt:
         commands = as_all_or_nothing(writes, node.machine.cluster_version)
         if session is not None:
             commands.append([RESULT, reply])
+        group = Group(TXN, client.db, len(commands), encode_commands(commands), watches, session)
         try:
-            replies = await propose(
-                node, Group(TXN, client.db, len(commands), encode_commands(commands), watches, session)
-            )
+            replies = await propose(node, group, client if writes else None)
         except RaftKVError as error:
             raise (error if writes or session is not None else _without_effect(error)) from None
         if replies is None:

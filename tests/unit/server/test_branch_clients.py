@@ -1,14 +1,18 @@
 """Requests that wait on a node while their branch is replaced by another with the same number."""
 
+import asyncio
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 
 from raftkv.errors import DroppedBranchError
-from raftkv.machine.batch import FENCE, OPEN, Group, SessionRequest, groups
+from raftkv.machine.batch import FENCE, OPEN, TXN, Group, SessionRequest, groups
+from raftkv.protocol.encoder import encode_commands
 from raftkv.server.branch_clients import BranchClients
 from raftkv.server.client_state import PendingGroup
+from raftkv.server.commands import migrate
+from raftkv.server.plugins.call import propose
 from raftkv.versions import V10
 from tests.unit.branches.test_fences import in_branch
 from tests.unit.server.test_forward_session import Cluster, Write
@@ -104,3 +108,24 @@ def test_a_retry_that_waits_for_the_entry_of_the_drop_gets_an_indefinite_error(c
     cluster.a.write(*REPLACE)
     send(first, second)
     assert [error.code for error in outcomes[2:]] == ["UNKNOWN", "ERR"]
+
+
+@pytest.mark.parametrize("command", ["PLUGIN.CALL", "MIGRATE"])
+def test_the_commit_of_a_server_command_names_its_client(cluster, command):
+    client = SimpleNamespace(deselected="", no_database_error=DroppedBranchError)
+    group = Group(TXN, 15, 1, encode_commands(commands := [[b"SET", b"k", b"v"]]))
+
+    async def commit():
+        cluster.a.write(*REPLACE)
+        cluster.run_loop()
+        context = SimpleNamespace(node=cluster.a, client=client)
+        steps = migrate._submit(context, group, commands) if command == "MIGRATE" else propose(cluster.a, group, client)
+        task = asyncio.ensure_future(steps)
+        await asyncio.sleep(0)
+        cluster.settle()
+        await task
+
+    with pytest.raises(DroppedBranchError):
+        asyncio.run(commit())
+    assert client.deselected
+    assert cluster.a.machine.read(15, [[b"GET", b"k"]], 0, Random(0)) == [None]
