@@ -138,9 +138,8 @@ class BatchReader:
             self._read_sockets(events if count else self._defer_large(events))
             if started:
                 took_s = max(self._node.clock.monotonic() - started, READ_S / SOCKETS_MAX)
-                self._sockets_max = max(
-                    min(int(len(events) * READ_S / took_s), 2 * self._sockets_max, SOCKETS_MAX), SOCKETS_MIN
-                )
+                fitting = max(int(len(events) * READ_S / took_s), SOCKETS_MIN)
+                self._sockets_max = min(fitting, 2 * self._sockets_max, SOCKETS_MAX)
 
     def _read_sockets(self, events: list[tuple[int, int]]) -> None:
         node = self._node

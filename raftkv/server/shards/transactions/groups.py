@@ -91,10 +91,8 @@ class Groups:
 
     async def watch(self, database: int, keys: Sequence[bytes], timeout_s: float, caller: Caller | None) -> list[Watch]:
         """Like :meth:`TransactionCoordinator.watch`, but no faster than the transactions that follow can run."""
-        transaction, now = (
-            Transaction(database, [[*keys]], caller=caller, timeout_s=timeout_s),
-            self._replica.clock.monotonic(),
-        )
+        now = self._replica.clock.monotonic()
+        transaction = Transaction(database, [[*keys]], caller=caller, timeout_s=timeout_s)
         shards = {*map(self._view.owner, map(self._replica.machine.keyspace.placement[database], keys))}
 
         def submit(done: Done) -> None:
@@ -104,6 +102,7 @@ class Groups:
         return watches
 
     async def _watch(self, member: Member, kind: Kind) -> None:
+        """Try once, and retry only in the queue of blocked members."""
         left = member.alone(self._replica)
         timeout_s = left.timeout_s if kind.is_blocked else 0
         try:
@@ -206,9 +205,8 @@ class Groups:
 
     def _may_delegate(self, members: list[Member]) -> bool:
         is_worthwhile = self._declined_at < self._replica.clock.monotonic() - DELEGATING_S < self._waited_at
-        return (is_worthwhile or self._latency.delay_s > 0) and sum(
-            [member.size for member in members]
-        ) <= DELEGATED_BYTES_MAX
+        is_worthwhile |= self._latency.delay_s > 0
+        return is_worthwhile and sum([member.size for member in members]) <= DELEGATED_BYTES_MAX
 
     async def _delegate(self, members: list[Member], kind: Kind) -> list[list[Member]]:
         """Like :meth:`_commit`, but try the decider's leader first."""

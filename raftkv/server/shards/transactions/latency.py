@@ -47,10 +47,9 @@ class Latency:
 
     def on_backlog(self, waited_s: float) -> None:
         """Note how long the first of many transactions has waited in their queue."""
-        if (
-            waited_s > ORDERS * ORDER_S_MIN
-            and (delay_s := min(waited_s - self.expected_s, DELAY_S_MAX)) >= self.delay_s
-        ):
+        if waited_s < ORDERS * ORDER_S_MIN:  # this only saves time
+            return
+        if (delay_s := min(waited_s - self.expected_s, DELAY_S_MAX)) >= self.delay_s:
             self._delay_s, self._delay_until = delay_s, self._replica.clock.monotonic() + DELAY_LASTS_S
 
     @property

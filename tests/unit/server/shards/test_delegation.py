@@ -125,3 +125,15 @@ def test_a_leader_that_stops_finishes_its_groups_and_takes_no_more(world, keys):
     assert not any(group.machine.transactions.prepared for group in world.groups)
     assert_ran_once(world, keys, outcomes + increments(world, keys))
     assert world[2].machine.transactions.decided[0] == 3
+
+
+@pytest.mark.parametrize("is_congested", [False, True])
+def test_a_congested_node_does_not_compete_with_a_leader_that_had_no_time(world, keys, is_congested):
+    def decline_once(group, done):
+        offers.append(group)
+        return serve(group, done) if len(offers) > 1 else done(delegation.NOT_STARTED, None)
+
+    offers, serve = [], intercept(world, decline_once)
+    world.node(0).control.transactions.latency.on_backlog(2.0 if is_congested else 0.0)
+    assert_ran_once(world, keys, increments(world, keys, via=[0]))
+    assert len(offers) == 1 + is_congested
