@@ -83,6 +83,10 @@ SESSIONS_FULL: Final = "other large replies take the memory that sessions have, 
 """The end of a refusal that the session stores. The Python client sends such a command again, as a new request."""
 NEEDS_OTHER_SLOTS: Final = "On the proxy port and in the Python client, it may use any key"
 """The end of the refusal of a request that needs several slots. Those two then run it as a transaction across shards."""
+OVERLOADED: Final = (
+    "earlier transactions across slots kept this one waiting until request_timeout_ms had passed; nothing was done, try "
+    "again. Either the cluster is overloaded, or RAFT.SHARDS STATUS lists an open move or a transaction in doubt"
+)
 NOW_SHARDED: Final = "the cluster has become sharded, so nothing was done; read RAFT.SLOTS and send RAFT.KEYSPACE ANY"
 """The refusal of every command after RAFT.KEYSPACE UNSHARDED, so that none overtakes one whose slot has moved."""
 

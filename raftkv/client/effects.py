@@ -47,6 +47,8 @@ class Exchange:
     """Whether it should be repeated alone if its batch is late."""
     on_connected: Callable[[], None] | None = None
     """Called just before it is sent. It may change the payload and the number of replies, and shorten ``timeout_s``."""
+    reserve_s: float = 0.0
+    """The part of ``wait_s`` that must not be spent waiting for a pooled connection."""
 
 
 @dataclass(frozen=True, slots=True)

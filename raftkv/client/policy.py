@@ -116,7 +116,7 @@ class Options(TlsOptions):
     deadline_s: float = DEADLINE_S
     """Deadline for one operation, including all retries."""
     attempt_timeout_s: float = 3.0
-    """Timeout for one exchange with one node, including connecting."""
+    """Timeout for one exchange with one node, including connecting. It doubles for writes across slots while those are slow."""
     socket_connect_timeout: float | None = None
     """A shorter timeout for connecting to one node, including the TLS handshake."""
     username: str | None = None
@@ -371,6 +371,10 @@ class Policy:
                     return [request for request in waiting if not request.done]
         began, nodes = self.monotonic(), shard.nodes
         left_s = budget.deadline - began
+        may_queue = chunk[0].whole_keyspace and chunk[0].kind is _WRITE and not any(item.block_s for item in chunk)
+        if may_queue and left_s > 0 and shard.queueing.is_too_late(budget.last_error, left_s, self.options.deadline_s):
+            yield Wait(left_s)  # or the caller's next operation would add to the overload
+            left_s = 0
         if left_s <= 0:
             self._give_up(chunk, budget)
             return later
@@ -410,7 +414,10 @@ class Policy:
             exchange.timeout_s = left_s  # a node is silent during a script, and would answer a second kill with NOTBUSY
         if shard.number < 0 or nearest:
             exchange.needs_leader = False
-        outcome = yield exchange
+        if may_queue:
+            outcome = yield from shard.queueing.perform(exchange, self.monotonic, self.options.deadline_s)
+        else:
+            outcome = yield exchange
         if blocking is not None and outcome.sent and blocking.may_block_at(began):
             self._credit_blocked_time(budget, outcome, address, began, block_s)
         if check and len(outcome.replies) == count:

@@ -238,7 +238,7 @@ class Pool:
             return self._exchange(effect.connection, effect, min(deadline, time.monotonic() + effect.timeout_s))
         slots = self._blocking_slots if effect.block_s or effect.is_nested or effect.is_background else self._slots
         try:
-            idle = self._grant(slots, effect.address, deadline)
+            idle = self._grant(slots, effect.address, deadline - effect.reserve_s)
             begun = time.monotonic()
             until = min(deadline, begun + effect.timeout_s)
             connection = idle or self._open(slots, effect, until)

@@ -195,7 +195,7 @@ class Pool:
             return await self._exchange(effect.connection, effect, min(deadline, now() + effect.timeout_s))
         slots = self._blocking_slots if effect.block_s or effect.is_nested or effect.is_background else self._slots
         try:
-            idle = await self._grant(slots, effect.address, deadline)
+            idle = await self._grant(slots, effect.address, deadline - effect.reserve_s)
             begun = now()
             until = min(deadline, begun + effect.timeout_s)
             connection = idle or await self._open(slots, effect, until)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import threading
 from array import array
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftkv.client.nodes import Nodes
+from raftkv.client.queueing import Queueing
 from raftkv.client.requests import Session
 from raftkv.protocol.slots import PlacedPrefixes, slot_function
 from raftkv.routing.slots import owner_table
@@ -39,6 +40,7 @@ class Shard:
     """While a session is being opened, the event that is set afterwards."""
     setbacks: int = 0
     """Counts redirects and failed attempts, after which the shard's remaining requests are routed again."""
+    queueing: Queueing = field(default_factory=Queueing)
 
 
 class Topology:

@@ -16,6 +16,7 @@ from raftkv.client.legacy.version9_spanning import Part, merger_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import RequestKind, Session
 from raftkv.commands.registry import lookup
+from raftkv.errors import OVERLOADED
 from raftkv.protocol.change_merge import _started_before_a_move
 from raftkv.protocol.slots import key_slot
 from raftkv.server.commands.docs import load_all
@@ -292,3 +293,26 @@ def test_a_blocked_pop_follows_any_number_of_moves(driver):
             else:
                 outcome = Outcome([MAP] * effect.replies)
     assert (request.reply, attempts) == ([b"b", b"job"], 100)
+
+
+def write_across_slots(driver, took_s, reply=2):
+    """Return the exchanges of a write, each of which takes this long, and its result."""
+    flow, exchanges, outcome = driver.policy.run([request := write("DEL", "a", "b")]), [], None
+    with suppress(StopIteration):
+        while effect := flow.send(outcome):
+            driver.clock.now += effect.seconds if isinstance(effect, Wait) else took_s
+            if not isinstance(effect, Wait):
+                exchanges.append(effect)
+                outcome = Outcome([*in_whole_keyspace(reply), {}][: effect.replies])
+    return exchanges, request.reply
+
+
+def test_writes_across_slots_get_more_time_while_they_are_slow(driver):
+    exchanges = [write_across_slots(driver, took_s)[0][0] for took_s in (2, 5, 0, 0)]
+    assert [(item.timeout_s, item.reserve_s) for item in exchanges] == [(3, 0), (6, 3), (6, 6), (3, 0)]
+
+
+@pytest.mark.parametrize(("took_s", "attempts"), [(5, 1), (2, 4)])
+def test_a_write_is_not_sent_to_wait_beyond_its_deadline(driver, took_s, attempts):
+    exchanges, error = write_across_slots(driver, took_s, ResponseError(f"TRYAGAIN {OVERLOADED}"))
+    assert (len(exchanges), error.definite) == (attempts, True)
