@@ -139,7 +139,7 @@ class Shards:
     def watch(self, database: int, keys: Sequence[bytes], caller: Caller | None = None) -> asyncio.Future[list[Watch]]:
         """Register keys in any slots for a later transaction."""
         timeout_s = self._settings.request_timeout_ms / 1000
-        return self.spawn(self.control.groups.watch(database, keys, timeout_s, caller))
+        return self.spawn(self.control.groups.watch(database, keys, timeout_s, caller), is_cancellable=True)
 
     def take_turn(self, claim: Claim, run: Callable[[], None]) -> None:
         """See :meth:`Turns.take`."""

@@ -7,7 +7,6 @@ logged. If its answer is lost, ``Resolve`` gives the outcome. An attempt that ha
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -96,6 +95,8 @@ TRANSFER_S_MAX: Final = 2.0
 """The most that they allow for large replies."""
 RENEW_S: Final = PATIENCE_MS / 4000
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
+REGISTRATION_S: Final = 0.002
+"""What the timeouts allow for each slot of a WATCH."""
 HINTS_MAX: Final = 1024
 DELEGATED_REPLY_BYTES: Final = 256 * 1024
 """The most that the replies to delegated groups may take, because they enter the log."""
@@ -660,7 +661,13 @@ class TransactionCoordinator:
 
     # ------------------------------------------------------------ WATCH
     async def watch(
-        self, database: int, keys: Sequence[bytes], timeout_s: float = 5.0, caller: Caller | None = None
+        self,
+        database: int,
+        keys: Sequence[bytes],
+        timeout_s: float = 5.0,
+        caller: Caller | None = None,
+        *,
+        once: bool = False,
     ) -> list[Watch]:
         """Register keys in the logs of their shards. Raises a definite RaftKVError."""
         missing: defaultdict[int, list[bytes]] = defaultdict(list)
@@ -668,12 +675,12 @@ class TransactionCoordinator:
         for key in dict.fromkeys(keys):
             missing[slot_of(key)].append(key)
         replica, hints, watches = self._replica, dict[int, int](), list[Watch]()
-        problem = BUSY
-        async for _ in replica.attempts(RETRY_S, replica.clock.monotonic() + timeout_s):
+        problem, deadline = BUSY, replica.clock.monotonic() + timeout_s
+        async for _ in replica.attempts(RETRY_S, 0 if once else deadline):
             asked: defaultdict[int, list[Registration]] = defaultdict(list)
             for slot, found in missing.items():
                 asked[self._owner(hints, slot)].append(Registration(database, found, caller))
-            for (shard, own), result in zip(asked.items(), await self._register(asked), strict=True):
+            for (shard, own), result in zip(asked.items(), await self._register(asked, deadline), strict=True):
                 if isinstance(result, RaftKVError):
                     if result.code not in _TRANSIENT:
                         raise too_old(shard) if is_unsupported(result) else result
@@ -691,9 +698,14 @@ class TransactionCoordinator:
                 return watches
         raise BusyError(problem)
 
-    async def _register(self, asked: dict[int, list[Registration]]) -> list[list[Outcome] | RaftKVError]:
+    async def _register(
+        self, asked: dict[int, list[Registration]], deadline: float
+    ) -> list[list[Outcome] | RaftKVError]:
         """Send each shard its registrations, and return its outcomes or its error."""
-        calls = [self._rpc.request(shard, WATCH_KEYS, own, CALL_S, math.inf) for shard, own in asked.items()]
+        calls = [
+            self._rpc.request(shard, WATCH_KEYS, own, CALL_S + len(own) * REGISTRATION_S, deadline)
+            for shard, own in asked.items()
+        ]
         if len(calls) != 1:
             return await gather(self._replica.call_later, calls)
         try:

@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from raftkv.consensus.pacing import pause_s, pipeline_depth
-from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.errors import OVERLOADED, BusyError, NoLeaderError, RaftKVError
 from raftkv.machine.shards.locks import Claim
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done, Task
@@ -55,10 +55,6 @@ COMMIT_DELAY_S_MAX: Final = 0.05
 """With that many concurrent transactions, a batch waits for the senders of the previous one, for up to half of its duration.
 They would otherwise settle into two alternating batches.
 """
-OVERLOADED: Final = (
-    "earlier transactions across slots kept this one waiting until request_timeout_ms had passed; nothing was done, try "
-    "again. Either the cluster is overloaded, or RAFT.SHARDS STATUS lists an open move or a transaction in doubt"
-)
 
 
 class Kind(NamedTuple):
@@ -209,9 +205,18 @@ class GroupQueues:
         if member.transaction.delegations:
             member.finish(NOT_STARTED, None)
             return
+        if member.transaction.session is not None:  # its client backs off, and would soon count the outcome as unknown
+            self._fail(member, message)
+            return
         self._refusals.append((member, message))
         if not (self._refusing and self._refusing.running):
             self._refusing = Task(self._replica.call_later, self._send_refusals())
+
+    def _fail(self, member: Member, message: str) -> None:
+        if silent := self._latency.silent.intersection(member.shards):
+            member.finish(None, NoLeaderError(f"shard {min(silent)} does not answer; nothing was done, try again"))
+        else:
+            member.finish(None, BusyError(message))
 
     async def _send_refusals(self) -> None:
         replica, refusals = self._replica, self._refusals
@@ -219,10 +224,7 @@ class GroupQueues:
         while refusals:
             started = replica.clock.monotonic()
             for _ in range(min(len(refusals), REFUSALS_MAX)):
-                member, message = refusals.popleft()
-                if silent := self._latency.silent.intersection(member.shards):
-                    message = f"shard {min(silent)} does not answer; nothing was done, try again"
-                member.finish(None, (NoLeaderError if silent else BusyError)(message))
+                self._fail(*refusals.popleft())
             await replica.sleep(0)  # some of their cost comes in later callbacks
             if refusals:
                 now, first = replica.clock.monotonic(), refusals[0][0]

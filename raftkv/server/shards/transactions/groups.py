@@ -95,18 +95,26 @@ class Groups:
         transaction = Transaction(database, [[*keys]], caller=caller, timeout_s=timeout_s)
         shards = {*map(self._view.owner, map(self._replica.machine.keyspace.placement[database], keys))}
 
-        def submit(done: Done) -> None:
-            self._queues.add(Member(transaction, done, now, now + timeout_s, 0, 0, shards=shards), [_WATCH])
+        member = Member(transaction, ignore, now, now + timeout_s, 0, 0, shards=shards)
 
-        watches: list[Watch] = await Operation(submit)
+        def submit(done: Done) -> None:
+            member.done = done
+            self._queues.add(member, [_WATCH])
+
+        try:
+            watches: list[Watch] = await Operation(submit)
+        finally:
+            member.deadline = now  # if its client has left, it need not run
         return watches
 
     async def _watch(self, member: Member, kind: Kind) -> None:
         """Try once, and retry only in the queue of blocked members."""
         left = member.alone(self._replica)
-        timeout_s = left.timeout_s if kind.is_blocked else 0
+        steps = self._coordinator.watch(
+            left.database, left.commands[0], left.timeout_s, left.caller, once=not kind.is_blocked
+        )
         try:
-            member.done(await self._coordinator.watch(left.database, left.commands[0], timeout_s, left.caller), None)
+            member.done(await steps, None)
         except BusyError:
             if kind.is_blocked:
                 raise
@@ -143,9 +151,9 @@ class Groups:
         """Measure a transaction, and return the queues that it can join. Large ones have their own limit."""
         transaction, keyspace = member.transaction, self._replica.machine.keyspace
         database, commands, proto = transaction[:3]
-        if not commands or transaction.pop or self._replica.state.number is None:
+        if not (commands or transaction.pop) or self._replica.state.number is None:
             return []
-        if is_packed(commands) and transaction.is_independent:
+        if transaction.is_independent and is_packed(commands):
             packed: Argv | None = commands[0]
         elif sum(map(len, commands)) > WORDS_MAX or sum(sum(map(len, argv)) for argv in commands) > UNPACKED_BYTES_MAX:
             return []
@@ -172,7 +180,8 @@ class Groups:
 
     def _kinds_by_key(self, member: Member, *, is_alone: bool) -> list[Kind]:
         database, commands, proto = member.transaction[:3]
-        keys, slot_of = _keys_of(commands), self._replica.machine.keyspace.placement[database]
+        keys = _keys_of(commands) if (pop := member.transaction.pop) is None else pop.keys
+        slot_of = self._replica.machine.keyspace.placement[database]
         member.shards = {*map(self._view.owner, map(slot_of, keys))}
         return [Kind(database, proto, key, is_alone or not keys) for key in keys or [b""]]
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.transaction_orders import Part, Prepare, TransactionId, transaction_group
-from raftkv.server.shards import Transaction
+from raftkv.server.shards import Pop, Transaction
 from raftkv.server.shards.tasks import Task
 from raftkv.server.shards.transactions.evaluation import Evaluation
 from tests.unit.server.shards import harness
@@ -182,7 +182,7 @@ def test_costly_refusals_leave_time_for_others_and_end_within_twice_the_timeout(
 
 def watch(world, key, errors):
     steps = world.node(0).control.groups.watch(0, encoded([key]), 5.0, None)
-    Task(world.later, steps, lambda _watches, error: errors.append(error))
+    return Task(world.later, steps, lambda _watches, error: errors.append(error))
 
 
 def test_a_flood_of_watch_commands_waits_on_its_node(world):
@@ -209,3 +209,24 @@ def test_watch_commands_for_a_failed_shard_do_not_delay_others(world, is_silent)
     world.until(lambda: len(errors) == 600, 8)
     assert own == [None]
     assert all(error.definite for error in errors)
+
+
+def test_watch_commands_of_clients_that_have_left_are_dropped(world):
+    limit_capacity(world, 0.02)
+    key, errors = key_on(world, 1), []
+    for _ in range(600):
+        watch(world, key, []).cancel()
+    watch(world, key, errors)
+    world.until(lambda: errors, 0.3)
+    assert errors == [None]
+
+
+def test_pops_wait_for_their_locks_on_their_node(world):
+    pop = Pop(encoded([key_on(world, 0), key_on(world, 1)]), None)
+    outcomes, queue = [], world.node(0).control.participant.queue
+    for _ in range(200):
+        world.node(2).control.groups.submit(Transaction(0, [], pop=pop), lambda *outcome: outcomes.append(outcome))
+    world.until(lambda: outcomes)
+    assert queue.waits < 20
+    world.until(lambda: len(outcomes) == 200)
+    assert {*outcomes} == {(b"", None)}
