@@ -66,13 +66,40 @@ static inline int append_part(Buffer *buffer, Py_ssize_t *length_at, Element par
     return append(buffer, part);
 }
 
+/* The rows of a small hash or set of short strings are its parts already, each behind a length of one byte. */
+static int append_short_parts(Buffer *buffer, const Table *table, size_t parts)
+{
+    enum { STRIDE = 16 }; /* moving this many bytes at once needs no branch on the length */
+    char *lengths = extend(buffer, LENGTH_BYTES * parts + table->size - parts + STRIDE), *to;
+    if (!lengths)
+        return 0;
+    to = lengths + LENGTH_BYTES * parts;
+    for (const uint8_t *at = table->rows, *end = at + table->size; at < end;) {
+        size_t size = *at++;
+        lengths = store_little(lengths, size, LENGTH_BYTES);
+        if (size <= STRIDE && end - at >= STRIDE)
+            memcpy(to, at, STRIDE);
+        else
+            store_bytes(to, (const char *)at, size);
+        at += size;
+        to += size;
+    }
+    buffer->size -= STRIDE;
+    return 1;
+}
+
 int append_packed(Buffer *buffer, PyObject *container)
 {
+    const Table *table = (Table *)container;
     Py_ssize_t length_at = buffer->size + LENGTH_BYTES, parts;
     Rows rows;
     rows_from(&rows, container, 0);
     parts = rows.second == A_VALUE ? 2 * rows.left : rows.left;
-    if (!append_number(buffer, parts, LENGTH_BYTES) || !extend(buffer, LENGTH_BYTES * parts))
+    if (!append_number(buffer, parts, LENGTH_BYTES))
+        return 0;
+    if (parts && !rows.is_list && rows.second != A_SCORE && !table->is_indexed && !table->width && !table->had_references)
+        return append_short_parts(buffer, table, parts);
+    if (!extend(buffer, LENGTH_BYTES * parts))
         return 0;
     while (rows.left) {
         next_row(&rows);

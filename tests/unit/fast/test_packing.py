@@ -79,6 +79,12 @@ def test_containers_are_packed_alike_and_work_after_loading(kind, style):
             assert_takes_changes(kind, loaded, value.copy())
 
 
+def test_parts_of_every_length_are_packed_alike_at_both_ends_of_a_small_hash():
+    for size in range(260):
+        items = [(Random(size).randbytes(size), b""), (b"last", Random(size + 1).randbytes(size))]
+        assert compiled.pack_container(compiled.HashValue(items)) == plain.pack_container(plain.HashValue(items))
+
+
 def assert_takes_changes(kind, loaded, inserted):
     for value in loaded, inserted:
         for number, name in enumerate([*value][::2]):
