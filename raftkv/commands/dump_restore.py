@@ -90,6 +90,8 @@ def _build(ctx: Context, replay: Replay) -> Any:
     scratch.databases.clear()  # they are in a cycle with the keyspace, and far larger than a short stream
     if found is None:
         raise CommandError("Bad data format")
+    if replay.compact is not None:
+        replay.compact(found)
     return found
 
 

@@ -32,6 +32,7 @@
 * :func:`pack_container`, :func:`split_container` and :func:`pack_parts` serialize containers and lists of strings, and
   :func:`unpack_container`, :class:`ContainerBuilder` and :func:`unpack_parts` are their inverses;
 * :func:`store_entries` and :func:`load_entries` do the same for a sealed block of a stream;
+* :func:`read_short_stream` checks and seals a packed stream of one block;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
@@ -125,6 +126,7 @@ try:
         raise_sketch,
         read_frames,
         read_groups,
+        read_short_stream,
         read_sockets,
         read_stream_range,
         register_of,
@@ -212,7 +214,7 @@ except ImportError:
     from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.plain_sorting import sort_strings
-    from raftkv.fast.sealed_blocks import read_stream_range, seal_entries, unseal_entries
+    from raftkv.fast.sealed_blocks import read_short_stream, read_stream_range, seal_entries, unseal_entries
     from raftkv.fast.stored_blocks import load_entries, store_entries
 
 FORM: Final = "python" if run is plain.run else "c"
@@ -275,6 +277,7 @@ __all__ = [
     "raise_sketch",
     "read_frames",
     "read_groups",
+    "read_short_stream",
     "read_sockets",
     "read_stream_range",
     "register_of",

@@ -67,6 +67,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("append_stream_node", append_stream_node, METH_VARARGS),
     METHOD("read_stream_range", read_stream_range, METH_VARARGS),
     METHOD("describe_pending", describe_pending, METH_VARARGS),
+    METHOD("read_short_stream", read_short_stream, METH_O),
     METHOD("seal_entries", seal_entries, METH_VARARGS),
     METHOD("unseal_entries", unseal_entries, METH_VARARGS),
     METHOD("read_sockets", read_sockets, METH_VARARGS),

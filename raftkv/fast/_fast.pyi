@@ -74,6 +74,7 @@ from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
 from raftkv.fast.plain_sorting import sort_strings as sort_strings
+from raftkv.fast.sealed_blocks import read_short_stream as read_short_stream
 from raftkv.fast.sealed_blocks import read_stream_range as read_stream_range
 from raftkv.fast.sealed_blocks import seal_entries as seal_entries
 from raftkv.fast.sealed_blocks import unseal_entries as unseal_entries

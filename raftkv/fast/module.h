@@ -45,7 +45,7 @@ Function measure_payload;                                 /* replies.c */
 FastFunction encode_reply;                                /* replies.c */
 FastFunction run, run_each, run_sessions, delete_keys;    /* run.c */
 FastFunction scan, scan_groups;                           /* scan.c */
-Function seal_entries, unseal_entries;                    /* sealed_blocks.c */
+Function seal_entries, unseal_entries, read_short_stream; /* sealed_blocks.c */
 Function sum_counters;                                    /* counters.c */
 Function register_of;                                     /* sketches.c */
 FastFunction raise_sketch;                                /* sketches.c */

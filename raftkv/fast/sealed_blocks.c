@@ -1,8 +1,10 @@
-/* The compact form of a stream's full blocks. sealed_blocks.py documents the two functions.
+/* The compact form of a stream's full blocks. sealed_blocks.py documents the functions.
  *
  * After the block's header and its oldest ID, each entry is a series of varints (LEB128): the milliseconds since the
  * previous ID; the sequence number, or its increase within one millisecond; twice the number of strings, plus 1 for own
  * field names; and the length of each string, followed by its bytes. */
+#include "columns.h"
+#include "containers/iteration.h"
 #include "module.h"
 #include "resp.h"
 #include "streams.h"
@@ -45,24 +47,52 @@ static char *seal_into(char *to, const char *rows, Py_ssize_t live, const char *
     return at == end ? to : NULL;
 }
 
-PyObject *seal_entries(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *seal(Element rows, Element data)
 {
-    PyObject *rows, *data, *sealed;
-    Py_ssize_t live, size;
+    PyObject *sealed;
+    Py_ssize_t live = (rows.size - HEAD_BYTES) / ROW_BYTES;
     char *buffer, *end;
-    if (!PyArg_ParseTuple(args, "YY", &rows, &data))
-        return NULL;
-    live = (PyByteArray_GET_SIZE(rows) - HEAD_BYTES) / ROW_BYTES;
-    size = PyByteArray_GET_SIZE(data);
-    if (live < 1 || HEAD_BYTES + live * ROW_BYTES != PyByteArray_GET_SIZE(rows))
+    if (live < 1 || HEAD_BYTES + live * ROW_BYTES != rows.size)
         Py_RETURN_NONE;
     /* A count or length is shorter as a varint than in RESP. The result is copied, as shrinking it would leave a hole. */
-    if (!(buffer = PyMem_Malloc(SEALED_HEAD_BYTES + live * 2 * VARINT_BYTES_MAX + size)))
+    if (!(buffer = PyMem_Malloc(SEALED_HEAD_BYTES + live * 2 * VARINT_BYTES_MAX + data.size)))
         return PyErr_NoMemory();
-    end = seal_into(buffer, PyByteArray_AS_STRING(rows), live, PyByteArray_AS_STRING(data), PyByteArray_AS_STRING(data) + size);
+    end = seal_into(buffer, rows.at, live, data.at, data.at + data.size);
     sealed = end ? PyBytes_FromStringAndSize(buffer, end - buffer) : Py_NewRef(Py_None);
     PyMem_Free(buffer);
     return sealed;
+}
+
+static inline Element element_of_array(PyObject *array) { return (Element){PyByteArray_AS_STRING(array), PyByteArray_GET_SIZE(array), NULL}; }
+
+PyObject *seal_entries(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *rows, *data;
+    return PyArg_ParseTuple(args, "YY", &rows, &data) ? seal(element_of_array(rows), element_of_array(data)) : NULL;
+}
+
+/* ---------------------------------------------------------------- short streams */
+enum { COUNTS, BLOCK_COUNT, FIRST, NAMES, ROWS, DATA, SHORT_PARTS }; /* as Stream.pack writes one block and no group */
+
+PyObject *read_short_stream(PyObject *Py_UNUSED(module), PyObject *raw)
+{
+    Element rest, parts[SHORT_PARTS];
+    Column column;
+    PyObject *sealed;
+    Py_ssize_t live, count = read_element(raw, &rest) ? take_parts(&rest, &column) : -1;
+    if (count != SHORT_PARTS)
+        return count < 0 ? NULL : Py_NewRef(Py_None);
+    for (int i = 0; i < SHORT_PARTS; i++)
+        parts[i] = column_next(&column, LENGTH_BYTES);
+    live = (parts[ROWS].size - HEAD_BYTES) / ROW_BYTES;
+    if (parts[COUNTS].size != COUNTS_BYTES + ID_BYTES || read64(parts[COUNTS].at + ID_BYTES) != (uint64_t)live || parts[FIRST].size != ID_BYTES ||
+        parts[BLOCK_COUNT].size != 4 || load_little(parts[BLOCK_COUNT].at, 4) != 1 || !parts[NAMES].size)
+        Py_RETURN_NONE;
+    if (!(sealed = seal(parts[ROWS], parts[DATA])) || sealed == Py_None)
+        return sealed;
+    return TUPLE_OF(PyBytes_FromStringAndSize(parts[COUNTS].at, COUNTS_BYTES), PyBytes_FromStringAndSize(parts[COUNTS].at + COUNTS_BYTES, ID_BYTES),
+                    bytes_of_element(parts[FIRST]), bytes_of_element(parts[NAMES]), PyLong_FromSsize_t(live),
+                    PyLong_FromSsize_t(parts[ROWS].size + parts[DATA].size), sealed);
 }
 
 /* ---------------------------------------------------------------- unseal */

@@ -28,6 +28,14 @@ def unseal_entries(block: tuple[Any, ...], rows_bytes: int, data_bytes: int, /) 
     return bytearray(sealed[:rows_bytes]), bytearray(sealed[rows_bytes : rows_bytes + data_bytes])
 
 
+def read_short_stream(_raw: bytes, /) -> tuple[bytes, bytes, bytes, bytes, int, int, bytes] | None:
+    """Return a packed stream's counters, its highest deleted ID and the members of its sealed block, with the field names
+    still packed. None leaves the work to ``Stream.unpack``, as this version always does, and the C version unless the
+    stream has one intact block and no groups. Raises ValueError as ``unpack_parts`` does.
+    """
+    return None
+
+
 def read_stream_range(
     _blocks: list[Any], _low: bytes, _high: bytes, _count: int, _reverse: int, _form: int, /
 ) -> list[Any] | None:

@@ -37,6 +37,7 @@ from raftkv.fast import (
     count_rows_below,
     load_entries,
     parse,
+    read_short_stream,
     read_stream_range,
     seal_entries,
     store_entries,
@@ -81,6 +82,7 @@ _KEY: Final = itemgetter(0)
 _END: Final = Struct(f">{_COUNTS.size}s{_HEAD.size}sQQQ")
 """The end of a stream: its counters, the header and sizes of its last block, and its number of blocks."""
 _BLOCKS: Final = Struct("<I")
+_ONE_BLOCK: Final = _BLOCKS.pack(1)
 _RUN_BYTES: Final = 32 * 1024
 """The most that the blocks in one piece take, unless there is only one."""
 _SAMPLED_BLOCKS: Final = 16
@@ -139,6 +141,9 @@ class Block(NamedTuple):
 
     def opened(self) -> Block:
         return self
+
+    def rows_and_data(self) -> tuple[bytearray, bytearray]:
+        return self.rows, self.data
 
     def readable(self) -> Block:
         return self
@@ -299,8 +304,11 @@ class SealedBlock(NamedTuple):
 
     def opened(self) -> Block:
         """Return the block in the form that can be read and changed."""
+        return Block(self.first, self.fields, *self.rows_and_data())
+
+    def rows_and_data(self) -> tuple[bytearray, bytearray]:
         rows_bytes = _HEAD.size + self.live * _ROW.size
-        return Block(self.first, self.fields, *unseal_entries(self, rows_bytes, self.size - rows_bytes))
+        return unseal_entries(self, rows_bytes, self.size - rows_bytes)
 
     def readable(self) -> Block:
         """Like :meth:`opened`, but the result is shared and must not be changed."""
@@ -320,6 +328,12 @@ class SealedBlock(NamedTuple):
 
 _last_opened: Final = lru_cache(maxsize=1)(SealedBlock.opened)
 """Consumers and lookups by ID read one block many times in a row."""
+
+
+@lru_cache(maxsize=16)
+def _shared_fields(names: bytes) -> tuple[bytes, ...]:
+    """Unpack the field names of a short stream. Many have the same, which would take more memory than their entries."""
+    return tuple(unpack_parts(names)[0])
 
 
 def _signed(number: int) -> int:
@@ -380,6 +394,10 @@ class Stream:
         stream.groups = {name: group.copy() for name, group in self.groups.items()}
         return stream
 
+    def seal(self) -> None:
+        """Give a new stream its compact form. The next append opens its last block again."""
+        self.blocks = [block.sealed() if isinstance(block, Block) else block for block in self.blocks]
+
     def __len__(self) -> int:
         return int(_COUNTS.unpack_from(self._counts)[1])
 
@@ -409,9 +427,10 @@ class Stream:
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
-        blocks = sum([block.size for block in self.blocks])
-        groups = sum([group.memory() for group in self.groups.values()])
-        return _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks) + blocks + groups
+        size = _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks)
+        for block in self.blocks:
+            size += block.size
+        return size + sum(map(Group.memory, self.groups.values())) if self.groups else size
 
     def __eq__(self, other: object) -> bool:
         return self.pack() == other.pack() if isinstance(other, Stream) else NotImplemented
@@ -426,6 +445,9 @@ class Stream:
         """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
         block's.
         """
+        if len(self.blocks) == 1 and not self.groups and (block := self.blocks[0]).fields:
+            head, (rows, data) = self._counts + self.deleted_id, block.rows_and_data()
+            return pack_parts((head, _ONE_BLOCK, block.first, pack_parts(block.fields), rows, data))
         return pack_parts(self._parts())
 
     def _parts(self) -> Iterator[bytes | bytearray]:
@@ -458,7 +480,7 @@ class Stream:
             if compact and type(block) is SealedBlock and (stored := store_entries(block)):
                 yield block.first, names, b"", stored
             else:
-                yield block.first, names, *block.opened()[2:]
+                yield block.first, names, *block.rows_and_data()
             fields = block.fields
 
     @classmethod
@@ -466,11 +488,16 @@ class Stream:
         """Deserialize the output of :meth:`pack`. Raises InvariantError, ValueError or struct.error if the data is
         corrupt.
         """
+        stream = cls()
+        if len(raw) <= SEALED_BYTES_MAX and (short := read_short_stream(raw)):
+            stream._counts[:], deleted_id, first, names, live, size, entries = short
+            stream.blocks = [tuple.__new__(SealedBlock, (first, _shared_fields(names), live, size, entries))]
+            if deleted_id != ID_MIN:  # otherwise all streams share one object
+                stream.deleted_id = deleted_id
+            return stream
         head, count = islice(rest := iter(each_part(raw)), 2)
-        stream, (left,) = cls(), _BLOCKS.unpack(count)
-        while left:
-            left -= 1
-            stream._load_block(islice(rest, 4), is_last=not left)
+        for _ in range(*_BLOCKS.unpack(count)):
+            stream._load_block(islice(rest, 4))
         for name in rest:
             stream.groups[name] = Group.unpack(next(rest, b""))
         stream._load_counts(head)
@@ -488,23 +515,22 @@ class Stream:
                 raise corrupt_snapshot("a piece of a stream has a wrong number of blocks")
             for at in range(0, len(parts), 4):
                 left -= 1
-                stream._load_block(parts[at : at + 4], is_last=not left)
+                stream._load_block(parts[at : at + 4])
         while piece := (yield):
             (name,) = each_part(piece)
             stream.groups[name] = yield from Group.join()
         stream._load_counts(head)
         return stream
 
-    def _load_block(self, parts: Iterable[bytes], *, is_last: bool) -> None:
+    def _load_block(self, parts: Iterable[bytes]) -> None:
         first, names, rows, data = parts
         fields = tuple(unpack_parts(names)[0]) if names else self.blocks[-1].fields if self.blocks else ()
         if not rows and len(first) == len(ID_MIN):
-            sealed = SealedBlock(first, fields, *load_entries(data))
-            self.blocks.append(sealed.opened() if is_last else sealed)
+            self.blocks.append(SealedBlock(first, fields, *load_entries(data)))
             return
         block = Block(first, fields, bytearray(rows), bytearray(data))
         block.validate()
-        self.blocks.append(block if is_last else block.sealed())
+        self.blocks.append(block.sealed())
 
     def _load_counts(self, head: bytes) -> None:
         self._counts[:], self.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]

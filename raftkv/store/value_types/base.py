@@ -54,6 +54,8 @@ class Replay(NamedTuple):
     """Returns the commands that create the value, given a key and the cluster version of the log entry."""
     base: Any = None
     """The value that the key must hold before the commands run, if any."""
+    compact: Callable[[Any], None] | None = None
+    """Reduces the memory of the finished value, without a change that commands can observe."""
 
 
 class ValueIndexes(Protocol):

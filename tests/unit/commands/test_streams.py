@@ -261,3 +261,18 @@ def test_restore_leaves_no_scratch_database_to_the_garbage_collector():
         assert tracemalloc.get_traced_memory()[0] < 32 * 1024
     finally:
         tracemalloc.stop()
+
+
+def test_a_restored_stream_is_as_compact_as_a_copy_and_can_grow():
+    context = Context(Keyspace())
+
+    def call(*argv):
+        return lookup([*argv]).function(context, [*argv])
+
+    for number in range(1, 65):
+        call(b"XADD", b"s", b"%d" % number, b"f", b"v")
+    call(b"RESTORE", b"restored", b"0", bytes(call(b"DUMP", b"s")))
+    assert context.db.raw(b"restored").measure(0) == context.db.raw(b"s").copy().measure(0)
+    for key in b"s", b"restored":
+        call(b"XADD", key, b"65", b"f", b"v")
+    assert context.db.raw(b"restored") == context.db.raw(b"s")

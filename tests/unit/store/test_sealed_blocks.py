@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import struct
 import tracemalloc
 from contextlib import suppress
 from itertools import count
@@ -12,7 +13,8 @@ from random import Random
 
 import pytest
 
-from raftkv.fast import FORM, seal_entries, sealed_blocks, unseal_entries
+from raftkv.errors import InvariantError
+from raftkv.fast import FORM, pack_parts, seal_entries, sealed_blocks, unpack_parts, unseal_entries
 from raftkv.hooks.streams import Arrivals
 from raftkv.store import stream as streams
 from raftkv.store.dump import dump
@@ -79,7 +81,7 @@ def test_only_the_blocks_at_the_ends_stay_open():
     for block in stream.blocks.copy():
         stream.delete(block.last)
     assert [type(block) for block in stream.blocks] == [Block, SealedBlock, SealedBlock, SealedBlock, Block]
-    assert [type(block) for block in Stream.unpack(stream.pack()).blocks] == [SealedBlock] * 4 + [Block]
+    assert [type(block) for block in Stream.unpack(stream.pack()).blocks] == [SealedBlock] * 5
 
 
 @needs_c
@@ -211,3 +213,38 @@ def test_measured_memory_is_near_what_is_allocated():
 @needs_c
 def test_the_copy_of_a_short_stream_is_compact():
     assert stream_of(64).copy().measure(0) < 32 * 64
+
+
+@pytest.mark.parametrize("size", [1, 3, 100])
+def test_a_short_stream_is_packed_like_any_other(size):
+    stream = stream_of(size)
+    for _ in range(3):
+        loaded = Stream.unpack(stream.pack())
+        assert stream.pack() == loaded.pack() == pack_parts(stream._parts())
+        assert (list(loaded), loaded.memory()) == (list(stream), stream.memory())
+        stream.delete(stream.first_entry_id)
+
+
+@needs_c
+def test_loaded_short_streams_share_their_field_names():
+    one, other = (Stream.unpack(stream_of(size).pack()) for size in (1, 2))
+    assert one.blocks[0].fields is other.blocks[0].fields
+
+
+@needs_c
+def test_a_damaged_short_stream_is_loaded_alike_in_c_and_in_python(monkeypatch):
+    def outcome(raw):
+        try:
+            stream = Stream.unpack(raw)
+        except (InvariantError, ValueError, struct.error) as error:
+            return type(error)
+        return stream.blocks, stream.pack()
+
+    good = stream_of(3).pack()
+    parts, _ = unpack_parts(good)
+    inputs = [good[:at] + bytes([byte ^ bit]) + good[at + 1 :] for at, byte in enumerate(good) for bit in (1, 0x80)]
+    for at, part in enumerate(parts):
+        inputs += [pack_parts([*parts[:at], (part * 2)[:size], *parts[at + 1 :]]) for size in range(len(part) + 2)]
+    seen = [*map(outcome, inputs)]
+    monkeypatch.setattr(streams, "read_short_stream", sealed_blocks.read_short_stream)
+    assert seen == [*map(outcome, inputs)]

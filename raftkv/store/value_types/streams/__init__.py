@@ -106,7 +106,7 @@ class StreamType(ValueType[Stream]):
 
     def from_elements(self, elements: list[Any], /) -> Replay:
         base = elements[0] if isinstance(elements[0], Stream) else None
-        return Replay(partial(_restore_commands, elements[len(base or ()) :]), base)
+        return Replay(partial(_restore_commands, elements[len(base or ()) :]), base, Stream.seal)
 
     def add_commands(self, key: bytes, elements: list[KeylessCommand], /) -> list[list[bytes]]:
         return [with_key(within_limits(step), key) for step in elements]
