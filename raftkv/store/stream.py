@@ -397,6 +397,10 @@ class Stream:
     def seal(self) -> None:
         """Give a new stream its compact form. The next append opens its last block again."""
         self.blocks = [block.sealed() if isinstance(block, Block) else block for block in self.blocks]
+        if len(self.blocks) == 1 and len(names := pack_parts(self.blocks[0].fields)) <= SEALED_BYTES_MAX:
+            self.blocks = [self.blocks[0]._replace(fields=_shared_fields(names))]
+        if self.deleted_id == ID_MIN:
+            self.deleted_id = ID_MIN  # all streams share this object
 
     def __len__(self) -> int:
         return int(_COUNTS.unpack_from(self._counts)[1])

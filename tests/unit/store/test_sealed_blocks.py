@@ -226,9 +226,10 @@ def test_a_short_stream_is_packed_like_any_other(size):
 
 
 @needs_c
-def test_loaded_short_streams_share_their_field_names():
+def test_loaded_and_sealed_short_streams_share_their_field_names():
     one, other = (Stream.unpack(stream_of(size).pack()) for size in (1, 2))
-    assert one.blocks[0].fields is other.blocks[0].fields
+    (sealed := stream_of(3)).seal()
+    assert one.blocks[0].fields is other.blocks[0].fields is sealed.blocks[0].fields
 
 
 @needs_c
