@@ -32,7 +32,9 @@ from raftkv.server.blocking.pop_batch import NIL, PopBatch
 RETRY_S: Final = 0.05
 """The delay before retrying a submission whose outcome is unknown."""
 LATE_S: Final = 0.05
-"""A reply is late after this long. A late batch is checked at this interval for timeouts and disconnected clients."""
+"""A reply is late after this long."""
+CHECK_S_MAX: Final = 0.5
+"""A late batch is checked for timeouts and disconnected clients at intervals that grow to this. Under overload, all are late."""
 SLOT_IDLE_S: Final = 5.0
 """A client's last reply is removed from the state machine when the client has not blocked again for this long."""
 SWEEP_S: Final = 1.0
@@ -185,9 +187,11 @@ class BlockedClients:
     def _check_batch(self, slot: ClientSlot, sequence: int, started: float) -> None:
         batch = slot.request
         if slot.sequence == sequence and isinstance(batch, PopBatch):
-            batch.expire(self._monotonic() - started - self.request_s)
+            age_s = self._monotonic() - started
+            batch.expire(age_s - self.request_s)
             if batch.rows:
-                self._call_later(LATE_S, partial(self._check_batch, slot, sequence, started))
+                pause_s = max(min(age_s, CHECK_S_MAX, self.request_s - age_s), LATE_S)
+                self._call_later(pause_s, partial(self._check_batch, slot, sequence, started))
             else:
                 self.release(slot.client)
 

@@ -168,8 +168,8 @@ class Connection(asyncio.Protocol):
         self.cached_reads: CachedReads | None = None
         """The commands of a tracking client's EXEC or blocking command in flight."""
         self.pop_recipient, self.pop_lock = Recipient.CLIENT, b""
-        self.pops_at_once = False
-        """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
+        self.pops_at_once: bool | None = None
+        """Whether the last blocking command did not have to wait, so that the next may join a pop batch. None before the first."""
         self.tried_since: float | None = None
         """When the next command to start joined the pop batch that has given it back, if one has."""
         self.reader: ReadPath = node.readers.linearizable

@@ -36,6 +36,8 @@ ROW_COMMANDS_MAX: Final = 256
 KNOWN_ROWS_MAX: Final = 1024
 KNOWN_ROW_BYTES_MAX: Final = 256
 """The limits of the inputs that are remembered, because a worker sends the same bytes again and again."""
+BUSY_INPUTS: Final = 8
+"""Among this many inputs, even a connection's first pop may join a batch. Alone, it would cost several times as much."""
 _SOCKET: Final = attrgetter("socket")
 _IS_CLOSING: Final = attrgetter("owner.client.closing")
 
@@ -59,9 +61,12 @@ class PopBatcher:
         was_empty = not gathered
         if known and HookTable.find(self._node.machine.keyspace) is not None:
             known.clear()
+        is_busy = len(inputs) >= BUSY_INPUTS and bool(known)
         others: list[tuple[int, bytes | None]] = []
         for socket, data in inputs:
             state = socket_states.get(socket)
+            if is_busy and data and state and self._is_new_worker(state.owner, data):
+                state.owner.pops_at_once = True
             if data and state and state.owner.pops_at_once and (lane := state.lane) and not state.in_flight:
                 client = state.owner.client
                 named = known.get((data, client.rights)) or self._parse(data, client)
@@ -74,6 +79,11 @@ class PopBatcher:
         if was_empty and gathered:
             self._node.forwarder.before_entry(self._submit)
         return others
+
+    def _is_new_worker(self, connection: Connection, data: bytes) -> bool:
+        """Return whether ``data`` is a connection's first blocking command, and one with which others have found data."""
+        is_first = connection.pops_at_once is None and not connection.client.is_relayed  # a batch has no receipts
+        return is_first and len(data) <= KNOWN_ROW_BYTES_MAX and (data, connection.client.rights) in self._known
 
     def _parse(self, data: bytes, client: Client) -> NamedRow | None:
         commands, end = parse(data, 0, ROW_COMMANDS_MAX, len(data), self._node.settings.proto_max_bulk_len)

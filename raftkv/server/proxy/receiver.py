@@ -175,7 +175,7 @@ class UpstreamReceiver(Dispatcher):
                 self.connection.close()
         self._announced = context
         self.connection.pop_recipient, self.connection.pop_lock = self._proxy.recipient(context), context.lock
-        self.connection.pops_at_once &= not context.receipts
+        self.connection.pops_at_once = self.connection.pops_at_once and not context.receipts
         self.connection.select_paths()
 
     def select_paths(self) -> None:
