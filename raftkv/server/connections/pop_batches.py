@@ -1,8 +1,8 @@
 """Forms pop batches (:mod:`raftkv.server.blocking.pop_batch`) from the input of connections.
 
 A command that has to wait costs one more log entry if it is tried in a batch first. So a connection joins batches only
-while its blocking commands find data at once (``pops_at_once``). A command with hooks never does, since they would see
-both attempts.
+while its blocking commands find data at once (``pops_at_once``), or at first on a busy node. A command with hooks never
+does, since they would see both attempts.
 
 As in a shared batch, a client has nothing else in flight, and its later input waits for the row's replies.
 """
