@@ -14,13 +14,14 @@ from chaos.fuzz.checks import CheckError, check_equal
 from raftkv.branches.table import Branches
 from raftkv.commands import atomicity
 from raftkv.errors import ApplyFailedError
-from raftkv.machine.batch import TXN
+from raftkv.machine.batch import TXN, Group
+from raftkv.protocol.encoder import encode_commands
 from raftkv.store.database import Database
 from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.registry import BY_NUMBER
 from tests.repetition import in_soak
-from tests.unit.branches import test_copies
+from tests.unit.branches import test_copies, test_fences
 from tests.unit.eventual import test_eventual_rollback as eventual
 from tests.unit.eventual.eventual_nodes import WallClock
 from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
@@ -110,6 +111,13 @@ def eventual_quarantine():
     eventual.test_a_quarantine_that_a_refused_request_has_ended_goes_on("FLUSHDB")
 
 
+def branch_whose_drop_is_rolled_back():
+    calls = encode_commands([script([BEGIN, *commands("FLUSHALL"), ROLL_BACK]), *commands("LLEN q")])
+    with savepoint_commands():
+        _, replies = test_fences.branched().apply(test_fences.OLD, Group(TXN, 15, 2, calls))
+    check_equal("the reply after the rollback", replies[-1], 2)
+
+
 CALL_SITES = {
     "branches/base.py self._not_in_base.remove": restarted_branch,
     "branches/base.py self.add": sequence("changes to a branch", "branch"),
@@ -143,6 +151,7 @@ CALL_SITES = {
     "machine/events.py self.notify": sequence("moves"),
     "machine/machine.py self._copies_changed": sequence("branches"),
     "machine/machine.py self.publish": sequence("messages and blocked clients"),
+    "machine/machine.py self.runner.set_dropped": branch_whose_drop_is_rolled_back,
     "machine/watches.py self._notify": sequence("moves"),
     "machine/watches.py setattr": sequence("moves"),
     "server/shards/transactions/readiness.py self._on_change": (
