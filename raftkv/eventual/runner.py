@@ -110,7 +110,8 @@ class EventualRunner(Runner):
     def run_one(self, context: Context, argv: Argv, _reply_bytes_max: int = 0, /) -> Reply:
         captured, self._running = len(self._operations), True
         try:
-            if argv[0] in self._proportional or context.keyspace.job_limits is None:
+            # A read that gives way would leave its savepoint open.
+            if argv[0] in self._proportional or context.keyspace.job_limits is None or context.give_way is not None:
                 return self.call(context, argv)
             self.growth.admit(context, (argv,))  # evictions must not be rolled back
             return self.growth.run_atomically(context, (argv,), self._run_if_replicable)

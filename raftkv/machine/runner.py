@@ -406,11 +406,13 @@ class Runner:
         return decode_scalars(database.run(raw, 0, len(commands), 2, writes=True)[3])
 
     # ------------------------------------------------------------ RESP in, RESP out
-    def run_rows(self, context: Context, request: Requester, *, writes: bool = True) -> tuple[RowResults, int]:
+    def run_rows(
+        self, context: Context, request: Requester, done: RowResults | None = None, *, writes: bool = True
+    ) -> tuple[RowResults, int]:
         """Run a request, and return the result of each row and the number of nil replies.
 
         The fast path and the handlers alternate as in :meth:`run_encoded`, but row by row. The replies to a group, such
-        as a read-only transaction, stay a list of values.
+        as a read-only transaction, stay a list of values. If a row raises, the empty list ``done`` has the earlier results.
         """
         context.db_index, parsed, is_shared = request.database, request.parsed, request.is_shared
         if request.group is not None:
@@ -419,7 +421,7 @@ class Runner:
         if parsed and len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset(map(_NAME, parsed)):
             parsed = None
         rows, sizes, proto, room = request.rows, request.sizes, request.proto, request.max_reply_bytes
-        results: RowResults = []
+        results: RowResults = [] if done is None else done
         misses, together = 0, 1
         next_attempt = len(rows) if is_shared and request.counts and _SCRIPTS.issuperset(request.counts) else 0
         while (row := len(results)) < len(rows):
@@ -453,7 +455,7 @@ class Runner:
             if is_shared:
                 parsed = parse_short(raw, count)
             result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
-            results.append(self._deferred_row(request, result) if writes or self.defers_reads else result.as_row(room))
+            results.append(self.deferred_row(request, result) if writes or self.defers_reads else result.as_row(room))
             misses += result.misses
         return results, misses
 
@@ -483,12 +485,13 @@ class Runner:
             else:
                 result = self._encode(argv, reply, proto, room, writes=writes)
                 results.append(
-                    self._deferred_row(request, result) if writes or self.defers_reads else result.as_row(room)
+                    self.deferred_row(request, result) if writes or self.defers_reads else result.as_row(room)
                 )
                 misses += result.misses
         return misses
 
-    def _deferred_row(self, request: Requester, result: EncodedReplies) -> Any:
+    def deferred_row(self, request: Requester, result: EncodedReplies) -> Any:
+        """Return the result of a row, which waits for room if it is large."""
         row, size = result.as_row(request.max_reply_bytes), len(result.replies)
         return row if size <= SMALL_RESULT_BYTES else self.defer(row, size, request)
 
@@ -504,7 +507,7 @@ class Runner:
         tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
         replies = head + tail.replies if tail.replies else b""
         results.append(
-            self._deferred_row(batch, EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
+            self.deferred_row(batch, EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
         )
         return tail.misses
 

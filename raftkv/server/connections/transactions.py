@@ -69,7 +69,7 @@ def _read_atomically(connection: Connection, commands: list[Argv], done: Applied
         request = AtomicRead(commands, client.db, read, on_read, client)
         if client.eventual:  # large replies may wait in a file, encoded for their client
             request.client, request.proto = client, client.proto
-        elif is_all_data:  # server commands run on completion, and must see the same state
+        if is_all_data:  # server commands run on completion, and must see the same state
             request.allow_giving_way(client, connection.output.max_reply_bytes)
         connection.dispatcher.send(READ, request)
 

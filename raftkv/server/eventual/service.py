@@ -1,7 +1,7 @@
 """Serves eventual databases: commands run locally at once and replicate asynchronously.
 
 A connection that has selected an eventual database sends its requests here instead of through the Raft log. A write is
-acknowledged once it is in this node's own log (see ``eventual_fsync``). A read is answered at once.
+acknowledged once it is in this node's own log (see ``eventual_fsync``). A read waits for no log.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import (
     BusyError,
     CommandError,
-    InternalError,
     ProtocolError,
     RaftKVError,
     UnknownOutcomeError,
@@ -46,8 +45,10 @@ from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, complete_entry
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
+from raftkv.server.eventual.reader import EventualReader
 from raftkv.server.eventual.storage import EventualStorage
 from raftkv.server.memory import MemoryBudget
+from raftkv.server.reads import LongReads
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK, PeerCalls
 from raftkv.util.clock import Clock
@@ -106,6 +107,7 @@ class EventualDatabases:
         replayed: Callable[[], bool],
         calls: PeerCalls,
         publish: Publish,
+        long_reads: LongReads,
     ) -> None:
         """Create the service. ``submit`` sends a write to the Raft leader. ``replayed`` returns whether the node has
         finished replaying its Raft log after startup.
@@ -143,7 +145,8 @@ class EventualDatabases:
         self.replicator = EventualReplicator(self.store, self._send, self._queue_records, _limits(settings))
         self.replicator.retention.on_stage = self._log_stage
         self.runner = EventualRunner(self.store, self.replicator.publish, strict=settings.eventual_strict)
-        self.runner.defer = lambda *result: machine.runner.defer(*result)  # noqa: PLW0108 -- it is set later
+        self.runner.defer = lambda result, *rest: result if long_reads.is_child else machine.runner.defer(result, *rest)
+        self._reader = EventualReader(self.runner, long_reads, account, self._context, self._defer_if_large)
         self._budget = budget
         self._replayed = replayed
         self._evictor = Evictor(
@@ -384,11 +387,13 @@ class EventualDatabases:
         arrived, self._requests = self._requests, []
         for (_, writes, alone), found in groupby(arrived, key=_batch_key):
             requests, _, checks = zip(*found, strict=True)
-            if refusal is not None and writes:
+            if not writes:
+                self._reader.run(requests, started)
+            elif refusal is not None:
                 for request in requests:
                     request.fail(refusal)
             elif alone is None or alone.group is None:
-                self._run(requests, started, writes=writes)
+                self._run_writes(requests, started)
             else:
                 self._run_group(alone, checks[0])
 
@@ -423,7 +428,7 @@ class EventualDatabases:
             watchdog=self._machine.local_watchdog,
         )
 
-    def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:
+    def _execute(self, database: int, run: Callable[[Context], _Result]) -> _Result:
         """Run commands by calling ``run``, and record their changes for the local log and for replication.
 
         Raises RaftKVError if the commands must get that error instead of their replies, for example because a change
@@ -434,41 +439,29 @@ class EventualDatabases:
             try:
                 result = run(self._context(database))
             finally:
-                if writes:
-                    self.runner.finish(database)
+                self.runner.finish(database)
         except RaftKVError:
             raise
         except Exception as error:  # outside any one command: while replies were encoded, for example
             self.store.report(error, database, None)
-            raise (UnknownOutcomeError(INTERRUPTED) if writes else InternalError()) from error
+            raise UnknownOutcomeError(INTERRUPTED) from error
         if self.store.failed_captures != failed:  # changes are captured per batch, so any of its writes may be lost
             raise UnknownOutcomeError(INTERRUPTED)
         return result
 
-    def _run(self, requests: Sequence[PendingRequest], started: float, *, writes: bool) -> None:
+    def _run_writes(self, requests: Sequence[PendingRequest], started: float) -> None:
         def run(context: Context) -> list[RowResults]:
-            results = []
             for request in requests:
                 if request.raw is None:
                     request.raw = encode_commands(request.commands)
-                rows, missed = self.runner.run_rows(context, request, writes=writes)
-                if request.group is not None:  # a read-only transaction
-                    rows = [self._defer_if_large(request, request.group, rows[0])]
-                results.append(rows)
-                if request.is_shared and not writes:
-                    self._account.misses += missed
-                    self._account.hits += request.count - missed
-            return results
+            return [self.runner.run_rows(context, request)[0] for request in requests]
 
         try:
-            results = self._execute(requests[0].database, run, writes=writes)
+            results = self._execute(requests[0].database, run)
         except RaftKVError as error:
             self._send_replies(requests, [], started, error)
-            return
-        if writes:
-            self._reply_when_durable(partial(self._send_replies, requests, results, started))
         else:
-            self._send_replies(requests, results, started, None)
+            self._reply_when_durable(partial(self._send_replies, requests, results, started))
 
     def _send_replies(
         self,
@@ -499,10 +492,12 @@ class EventualDatabases:
         except RaftKVError as error:
             request.fail(error)
             return
-        reply = self._defer_if_large(request, request.group, reply)
+        reply = self._defer_if_large(request, reply)
         self._reply_when_durable(partial(self._send_replies, [request], [[reply]], None))
 
-    def _defer_if_large(self, request: PendingRequest, group: Group, reply: Any) -> Any:
+    def _defer_if_large(self, request: PendingRequest, reply: Any) -> Any:
+        group = request.group
+        assert group is not None
         if self._budget.limit and request.client and (size := reply_bytes(group, reply)) > SMALL_RESULT_BYTES:
             return self.runner.defer(reply, size, request)
         return reply
@@ -513,14 +508,14 @@ class EventualDatabases:
         if group.kind not in (PLAIN, TXN) or group.watches:
             raise CommandError("WATCH needs consensus, and this database is eventual; use a linearizable database")
         if group.kind == PLAIN and group.numbers:
-            return self._execute(group.database, partial(self._run_pipeline, group, room), writes=True)
+            return self._execute(group.database, partial(self._run_pipeline, group, room))
         commands = commands_in(group)
         if group.kind == PLAIN:
             run = partial(self.runner.growth.run_atomically, commands=commands, run=self.runner.run)
-            reply: Reply = self._execute(group.database, run, writes=True)[0]
+            reply: Reply = self._execute(group.database, run)[0]
         else:
             reply = self.runner.transaction_refusal(commands) or self._execute(
-                group.database, partial(self.runner.run_transaction, commands=commands), writes=True
+                group.database, partial(self.runner.run_transaction, commands=commands)
             )
             if isinstance(reply, RaftKVError):
                 raise reply

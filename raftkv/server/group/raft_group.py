@@ -357,6 +357,7 @@ class RaftGroup(Component):
             lambda: self._replay.caught_up,
             self.calls,
             self.pubsub.publish_from_script,
+            self._long_reads,
         )
 
     def _trim_heap(self) -> None:

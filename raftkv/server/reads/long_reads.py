@@ -24,7 +24,7 @@ import msgspec
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, InternalError
 from raftkv.fast import split_replies
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.results import EncodedReplies, RowResults, encode_replies
@@ -119,11 +119,15 @@ class LongReads(Component):
         self._children: dict[ChildOutput, tuple[asyncio.Task[None], int]] = {}
         """Each with the task that receives its result, and the :func:`faulted_bytes` at which it is killed."""
         self._waiting: dict[PendingRequest, Callable[[Outcome], None]] = {}
-        self._running = b"", 0.0, NEVER_FORK
-        """The commands of the current read, its start time and its patience."""
+        self._running = b"", 0.0, NEVER_FORK, False
+        """The commands of the current read, its start time, its patience and whether it may fork."""
         self._parent: ChildOutput | None = None
         """Set only in a child."""
         self._searched = 0
+
+    @property
+    def is_child(self) -> bool:
+        return self._parent is not None
 
     def step(self) -> None:
         for child, (_, bytes_max) in self._children.items():
@@ -143,9 +147,13 @@ class LongReads(Component):
         patience: float,
         read: Callable[..., _T],
         *args: int,
+        may_fork: bool = True,
     ) -> _T:
-        """Call ``read``, which runs the row ``raw`` of a request. Raises Suspended, which must go to :meth:`follow`."""
-        self._running, context.give_way = (raw, time.monotonic(), patience), self._give_way
+        """Call ``read``, which runs the row ``raw`` of a request. Raises Suspended, which must go to :meth:`follow`.
+
+        Without ``may_fork``, it may run several rows. After Suspended, the caller then runs the unfinished ones singly.
+        """
+        self._running, context.give_way = (raw, time.monotonic(), patience, may_fork), self._give_way
         found: _T | None = None
         try:
             return (found := read(*args))
@@ -155,7 +163,7 @@ class LongReads(Component):
                 self._parent.send("a long read", partial(self._serialize, context, request, found))
 
     def _give_way(self, context: Context, steps: int) -> None:
-        (raw, started, patience), ram = self._running, self._ram
+        (raw, started, patience, may_fork), ram = self._running, self._ram
         if time.monotonic() - started + steps * STEP_S < patience * (PATIENCE_S + ram.resident_bytes * FORK_S_PER_BYTE):
             return
         context.give_way = None
@@ -163,7 +171,7 @@ class LongReads(Component):
         if self._allowance() < ALLOWANCE_BYTES_MIN or _has_script(raw):
             self._metrics.long_reads["blocking"] += 1
             return
-        if len(self._children) >= CHILDREN_MAX:
+        if not may_fork or len(self._children) >= CHILDREN_MAX:
             raise Suspended(None)
         try:
             child = ChildOutput()
@@ -193,6 +201,8 @@ class LongReads(Component):
             result = encode_replies(request.commands, result, request.proto, request.max_reply_bytes)
             if not result.replies or has_refusal(result):  # a transaction's sender handles these only as values
                 os._exit(STATUS_OTHER)
+        if any(isinstance(error, InternalError) for _, error in result.errors):  # an eventual database has caught it
+            os._exit(STATUS_OTHER)
         is_early = context.keyspace.observed_expiry_ms > self._machine.stamp_ms
         cursors = self._cursors.export(context.opened_cursors)
         yield result.replies

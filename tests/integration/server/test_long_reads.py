@@ -189,6 +189,65 @@ def test_the_node_keeps_the_cursor_that_a_child_has_opened(start):
     assert db.request("FT.CURSOR", "READ", "i", cursor)[0][1:] == [[b"n", b"1"]]
 
 
+ITEMS = [b"%020d" % number for number in range(20_000)]
+RANGE = ("LRANGE", "list", 0, -1)
+
+
+@pytest.fixture(params=[{}, {"maxmemory": "64mb", **PACED}], ids=["unlimited", "maxmemory"])
+def start_eventual(start, request):
+    def start_eventual(patch):
+        connections = start(patch, eventual="1", **request.param)
+        for connection in connections:
+            connection.request("SELECT", 1)
+        connections[0].request("RPUSH", "list", *ITEMS)
+        return connections
+
+    return start_eventual
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [[RANGE], [("lRange", *RANGE[1:])], [("MULTI",), RANGE, ("EXEC",)]],
+    ids=["alone", "mixed case", "multi"],
+)
+def test_an_eventual_database_takes_writes_during_a_long_read(start_eventual, children, commands):
+    other, reader, *_ = start_eventual(children.patch)
+    send(reader, *commands)
+    children.held()
+    send(reader, ("LLEN", "list"))
+    assert other.request("LPOP", "list") == ITEMS[0]
+    children.release()
+    assert [reader.read() for _ in commands][-1] == (ITEMS if len(commands) == 1 else [ITEMS])
+    assert (reader.read(), counted(other, "forked"), counted(other, "blocking")) == (len(ITEMS) - 1, 1, 0)
+
+
+def test_an_eventual_read_that_runs_again_precedes_the_later_reads_of_its_client(start_eventual, children):
+    other, reader, *_ = start_eventual(children.patch)
+    number = reader.request("CLIENT", "ID")
+    reader.send(b"LRANGE list 0 -1\r\n")  # in a shared batch, the node would not read further input
+    (child,) = children.held()
+    send(reader, ("LLEN", "list"))
+    wait_until(lambda: b"cmd=llen" in other.request("CLIENT", "LIST", "ID", number), "the second read has arrived")
+    other.request("LPOP", "list")
+    os.kill(child, signal.SIGKILL)
+    assert (reader.read(), reader.read()) == (ITEMS[1:], len(ITEMS) - 1)
+
+
+@pytest.mark.parametrize(
+    "short", [("LINDEX", "list", 1), ("EVAL_RO", "return ARGV[1]", 0, ITEMS[1])], ids=["read", "script"]
+)
+def test_clients_that_share_a_batch_with_long_eventual_reads_get_their_own_replies(start_eventual, short):
+    connections = start_eventual(Patch.of(fork_at_once))
+    pid = int(re.search(r"process_id:(\d+)", str(connections[0].request("INFO", "server")))[1])
+    os.kill(pid, signal.SIGSTOP)  # so that the requests arrive together
+    for at, connection in enumerate(connections):
+        send(connection, ("LRANGE", "list", at, -1) if at % 2 else short)
+    os.kill(pid, signal.SIGCONT)
+    for at, connection in enumerate(connections):
+        assert connection.read() == (ITEMS[at:] if at % 2 else ITEMS[1])
+    assert (counted(connections[0], "forked"), counted(connections[0], "blocking")) == (len(connections) // 2, 0)
+
+
 def test_every_heavy_read_has_the_same_reply_from_a_child(start):
     nodes = start(Patch.of(fork_at_once))[0], start(Patch())[0]
     for data in DATA_SETS:
