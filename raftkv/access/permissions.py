@@ -88,8 +88,8 @@ class Rights:
         of ``argv``.
         """
         if (grant := self._grants.get(command.full_name) or self._grant(command)) is not None:
-            step, prefixes = grant
-            if prefixes is _ANY or (not step and len(argv) > 1 and argv[1].startswith(prefixes)):
+            (step, prefixes), at = grant, command.keys[0]
+            if prefixes is _ANY or (not step and len(argv) > at and argv[at].startswith(prefixes)):
                 return None
         return self.full_refusal(command, argv)
 
@@ -230,8 +230,9 @@ class _SelectorChecker:
             return (_KEY_LAYOUTS[command.key_finder], prefixes) if prefixes else None
         if not (first or command.key_finder):
             return 0, _ANY
-        is_regular = first == 1 and command.key_finder is None
-        return (0 if last == 1 else step, prefixes) if is_regular and prefixes else None
+        is_subcommand = command.full_name != command.name  # no permit lists those
+        is_regular = (first == 1 or (is_subcommand and first == last)) and command.key_finder is None
+        return (0 if last == first else step, prefixes) if is_regular and prefixes else None
 
     def arguments(self, command: Command) -> set[bytes] | None:
         """Return the values that the selector allows as the command's first argument, as in the rule ``+select|0``.
