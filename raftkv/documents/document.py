@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 from raftkv.documents import pieces, text
 from raftkv.errors import CommandError
-from raftkv.fast import adopt_json, release_json
+from raftkv.fast import adopt_json, copy_json, release_json
 from raftkv.fast.containers.json_trees import block, shallow_size
 from raftkv.util import preload
 from raftkv.util.undo import Journaled, UndoLog, undo
@@ -107,6 +107,12 @@ class _Tree(Journaled):
     @property
     def name_characters(self) -> int:
         return sum(map(mul, map(len, self._refcounts), self._refcounts.values()))
+
+    def copy(self) -> _Tree:
+        twin = _Tree(None)
+        twin._bytes, twin._strings, twin.box = self._bytes, self._strings, copy_json(self.box)
+        twin._names, twin._refcounts = self._names.copy(), self._refcounts.copy()
+        return twin
 
     def save(self, log: UndoLog) -> bool:
         if self._before is None:
@@ -304,7 +310,7 @@ class Document:
             for edit in edits:
                 self._form.apply(edit)
             if self._form.has_long_log:
-                self._form = _Tree(box[0])  # the log keeps the old tree, and edits of this copy need no undoing
+                self._form = self._form.copy()  # the log keeps the old tree, and edits of this copy need no undoing
 
     def save(self, log: UndoLog) -> bool:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
@@ -317,7 +323,7 @@ class Document:
 
     def copy(self) -> Document:
         """Return an independent copy."""
-        return Document(self._form if isinstance(self._form, bytes) else _Tree(self._form.box[0]))
+        return Document(self._form if isinstance(self._form, bytes) else self._form.copy())
 
     def pack(self) -> bytes:
         """Serialize the document for a snapshot: one byte that says whether it is held as text or as a parsed tree,
@@ -334,7 +340,7 @@ class Document:
         try:
             if form == _TREE:
                 return cls(_Tree(text.parse(written)))
-            text.check(written)
+            text.parse(written)
         except CommandError as error:
             raise ValueError(error.message) from error
         return cls(written.strip())

@@ -1,8 +1,9 @@
 """JSON parsing and serialization that behave identically on every replica.
 
-The standard ``json`` module does the work, and it parses numbers the same way in every Python version. Its error
+The standard ``json`` module defines the results, and it parses numbers the same way in every Python version. Its error
 messages and recursion limit do vary between versions. A Lua script can store an error message in a key, so either
-difference could make replicas diverge. This module therefore uses its own messages and nesting limit.
+difference could make replicas diverge. This module therefore uses its own messages and nesting limit. msgspec
+parses most texts, because it is twice as fast, but leaves the rounding of numbers to Python.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
@@ -41,8 +42,6 @@ _DEPTH_DELTAS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NO_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[{]}"')
 _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789E", b"000000000e")
 _LONG_DIGITS: Final = b"0" * 19
-_HUGE_DIGITS: Final = b"0" * 309
-"""No shorter integer is too large for a double."""
 
 
 def _double(text: str) -> float:
@@ -58,8 +57,8 @@ def _integer(text: str) -> int | float:
 
 
 _checked: Final = json.JSONDecoder(parse_float=_double, parse_int=_integer, parse_constant=_double).decode
-_with_short_integers: Final = json.JSONDecoder(parse_float=_double, parse_constant=_double).decode
-_with_small_numbers: Final = json.JSONDecoder(parse_constant=_double).decode
+_with_small_numbers: Final = msgspec.json.Decoder(float_hook=float).decode
+_with_short_integers: Final = msgspec.json.Decoder(float_hook=_double).decode
 _trusted: Final = json.JSONDecoder().raw_decode
 _encode: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
 
@@ -68,28 +67,27 @@ def check_depth(text: bytes, inside: int = 0) -> None:
     """Raise CommandError if this JSON text, placed ``inside`` levels deep, would exceed the nesting limit."""
     if inside + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
         return
-    marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_DEPTH_DELTAS, _NO_STRUCTURE)
+    if b"\\" in text:
+        text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = text.translate(_DEPTH_DELTAS, _NO_STRUCTURE)
     outside_strings = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # most strings hold no bracket
-    if max(accumulate(array("b", outside_strings), initial=inside)) > DEPTH_MAX:
+    deltas = outside_strings.replace(b"\xff\x01", b"")  # siblings are equally deep
+    if max(accumulate(array("b", deltas), initial=inside)) > DEPTH_MAX:
         raise CommandError(f"recursion limit exceeded: a document nests at most {DEPTH_MAX} arrays and objects")
-
-
-def _decoder_for(text: bytes) -> Callable[[str], Any]:
-    """Return a decoder that checks only the kinds of numbers that could be out of range, since each check is a call.
-
-    An integer needs 19 digits for that, and a shorter double needs an exponent of three digits.
-    """
-    shapes = text.translate(_NUMBER_SHAPES, b"+")
-    if _LONG_DIGITS in shapes:
-        return _checked
-    return _with_short_integers if b"0e000" in shapes else _with_small_numbers
 
 
 def parse(text: bytes) -> Any:
     """Parse and validate JSON text from a client. Raises CommandError."""
     check_depth(text)
+    # To be out of range, an integer needs 19 digits, and a shorter double an exponent of three.
+    shapes = text.translate(_NUMBER_SHAPES, b"+")
+    if shapes.find(_LONG_DIGITS) < 0:
+        try:
+            return _with_small_numbers(text) if shapes.find(b"0e000") < 0 else _with_short_integers(text)
+        except ValueError:
+            pass  # the standard module decides what is invalid
     try:
-        value = _decoder_for(text)(text.decode())
+        value = _checked(text.decode())
         if b"\\ud" in text or b"\\uD" in text:
             write(value)  # raises for a lone surrogate, which has no UTF-8 encoding
     except ValueError:
@@ -98,17 +96,6 @@ def parse(text: bytes) -> Any:
             "double quotes and finite numbers"
         ) from None
     return value
-
-
-def check(text: bytes) -> None:
-    """Raise as :func:`parse` does. msgspec checks a short text faster, and is as strict except about long integers."""
-    check_depth(text)
-    try:
-        msgspec.json.decode(text)
-    except (msgspec.DecodeError, ValueError):
-        parse(text)
-    if len(text) >= len(_HUGE_DIGITS) and _HUGE_DIGITS in text.translate(_NUMBER_SHAPES):
-        parse(text)
 
 
 def parsed_bytes(text: bytes) -> int:

@@ -4,7 +4,7 @@
   :mod:`raftkv.fast.containers`, and :func:`set_lazy_queue` has large ones freed in steps;
 * :class:`KeyTable` holds the keys of the hash slot that :func:`key_slot` gives, with their values and deadlines;
 * :func:`use_slabs` gives both an allocator of their own;
-* :func:`adopt_json`, :func:`release_json`, :func:`raise_registers`, :func:`count_registers` and
+* :func:`adopt_json`, :func:`copy_json`, :func:`release_json`, :func:`raise_registers`, :func:`count_registers` and
   :func:`count_rows_below` are the inner loops of JSON documents, HyperLogLogs and streams;
 * :func:`select_members` intersects and subtracts sets, and :func:`sort_strings` sorts elements;
 * :func:`parse` splits bytes into commands;
@@ -89,6 +89,7 @@ try:
         apply_strings,
         capture_strings,
         combine_bits,
+        copy_json,
         count_bits,
         count_registers,
         count_rows_below,
@@ -161,7 +162,7 @@ except ImportError:
         from raftkv.fast.containers.lists import ListValue
         from raftkv.fast.containers.sets import IndexedSet
         from raftkv.fast.containers.zsets import Scores, ZSet
-    from raftkv.fast.containers.json_trees import adopt_json, release_json
+    from raftkv.fast.containers.json_trees import adopt_json, copy_json, release_json
     from raftkv.fast.containers.membership import select_members
     from raftkv.fast.containers.packing import ContainerBuilder, pack_container, split_container, unpack_container
     from raftkv.fast.containers.registers import count_registers, raise_registers
@@ -240,6 +241,7 @@ __all__ = [
     "apply_strings",
     "capture_strings",
     "combine_bits",
+    "copy_json",
     "count_bits",
     "count_registers",
     "count_rows_below",

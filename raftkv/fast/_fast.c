@@ -81,6 +81,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("members_near", members_near, METH_VARARGS),
     METHOD("decode_score", decode_score, METH_O),
     METHOD("adopt_json", adopt_json, METH_VARARGS),
+    METHOD("copy_json", copy_json, METH_O),
     METHOD("select_members", select_members, METH_VARARGS),
     METHOD("sort_strings", sort_strings, METH_VARARGS),
     METHOD("count_registers", count_registers, METH_O),

@@ -2,6 +2,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar, overload
 
 from raftkv.fast.containers.json_trees import adopt_json as adopt_json
+from raftkv.fast.containers.json_trees import copy_json as copy_json
 from raftkv.fast.containers.json_trees import release_json as release_json
 from raftkv.fast.containers.membership import select_members as select_members
 from raftkv.fast.containers.packing import ContainerBuilder as ContainerBuilder

@@ -10,7 +10,7 @@ typedef PyObject *KeywordFunction(PyObject *module, PyObject *const *args, Py_ss
 Function count_bits, combine_bits;                        /* bitmaps.c */
 Function holds_cold_values;                               /* cold.c */
 Function pack_parts, unpack_parts;                        /* columns.c */
-Function adopt_json, release_json;                        /* containers/json_trees.c */
+Function adopt_json, copy_json, release_json;             /* containers/json_trees.c */
 Function set_lazy_queue;                                  /* containers/lazy_free.c */
 Function select_members;                                  /* containers/membership.c */
 Function pack_container, split_container;                 /* containers/packing.c */

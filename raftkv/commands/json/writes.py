@@ -6,7 +6,6 @@ https://redis.io/docs/latest/commands/?group=json; JSON.MERGE follows RFC 7396.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error, wrong_arity
@@ -27,6 +26,7 @@ from raftkv.documents.document import ABSENT, Document, Edit
 from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
 from raftkv.documents.paths import Path, parse_path, parse_paths
 from raftkv.errors import CommandError, RefusedError
+from raftkv.fast import copy_json
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.value_types.json import JSON
@@ -161,7 +161,7 @@ def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> 
                 raise missing_path_error(assignment.path)
             for edit in edits if assignment is not last[assignment.key] else ():
                 undo_log.append((edit, edit.current_value()))
-                edit.put(deepcopy(edit.value))
+                edit.put(copy_json(edit.value))
     finally:
         for edit, old in reversed(undo_log):
             edit.put(old)

@@ -8,6 +8,8 @@ typedef struct {
     size_t size, strings, visited;
 } Tally;
 
+static inline int is_container(PyObject *value) { return PyDict_CheckExact(value) || PyList_CheckExact(value); }
+
 static inline size_t json_block(size_t size) { return (size + 15) & ~(size_t)15; }
 
 static size_t json_dict_bytes(size_t count)
@@ -98,7 +100,9 @@ static PyObject *adopt_value(Tally *tally, PyObject *value)
     PyObject *copy;
     if (!tally_value(tally, value))
         return NULL;
-    if (!PyDict_CheckExact(value) && !PyList_CheckExact(value))
+    if (PyUnicode_CheckExact(value) && PyUnicode_GET_LENGTH(value) == 1)
+        return PyUnicode_FromOrdinal((int)PyUnicode_READ_CHAR(value, 0)); /* the shared object */
+    if (!is_container(value))
         return Py_NewRef(value);
     if (Py_EnterRecursiveCall(" in a JSON document"))
         return NULL;
@@ -122,6 +126,35 @@ static int release_value(Tally *tally, PyObject *value)
             is_done = release_value(tally, PyList_GET_ITEM(value, at));
     Py_LeaveRecursiveCall();
     return is_done;
+}
+
+static PyObject *copy_container(size_t *visited, PyObject *value)
+{
+    PyObject *copy, *name, *item;
+    Py_ssize_t at = 0;
+    if ((++*visited % PAUSE_EVERY == 0 && !pause_loop()) || Py_EnterRecursiveCall(" in a JSON document"))
+        return NULL;
+    if (PyList_CheckExact(value)) {
+        for (copy = PyList_GetSlice(value, 0, PY_SSIZE_T_MAX); copy && at < PyList_GET_SIZE(copy); at++)
+            if (is_container(item = PyList_GET_ITEM(copy, at)) && (!(item = copy_container(visited, item)) || PyList_SetItem(copy, at, item)))
+                Py_CLEAR(copy);
+    } else {
+        for (copy = PyDict_Copy(value); copy && PyDict_Next(value, &at, &name, &item);) {
+            if (!is_container(item))
+                continue;
+            if (!(item = copy_container(visited, item)) || PyDict_SetItem(copy, name, item))
+                Py_CLEAR(copy);
+            Py_XDECREF(item);
+        }
+    }
+    Py_LeaveRecursiveCall();
+    return copy;
+}
+
+PyObject *copy_json(PyObject *Py_UNUSED(module), PyObject *value)
+{
+    size_t visited = 0;
+    return is_container(value) ? copy_container(&visited, value) : Py_NewRef(value);
 }
 
 PyObject *adopt_json(PyObject *Py_UNUSED(module), PyObject *args)

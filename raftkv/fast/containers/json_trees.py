@@ -64,7 +64,7 @@ class _Tally:
         if type(value) is list:
             return [self.adopt(item) for item in value].copy()  # copy() drops the list's spare capacity
         self.strings += type(value) is str and len(value) > 1
-        return value
+        return chr(ord(value)) if type(value) is str and len(value) == 1 else value  # the shared object
 
     def release(self, value: Any) -> None:
         self.size += shallow_size(value)
@@ -96,6 +96,13 @@ def adopt_json(value: Any, names: dict[str, str], uses: dict[str, int], /) -> tu
     """Return a deep copy of ``value`` for a document, the bytes that it adds, and its number of unshared strings."""
     tally = _Tally(names, uses)
     return tally.adopt(value), tally.size, tally.strings
+
+
+def copy_json(value: Any, /) -> Any:
+    """Return a copy that shares everything but the containers."""
+    if type(value) is dict:
+        return {name: copy_json(item) for name, item in value.items()}
+    return [copy_json(item) for item in value].copy() if type(value) is list else value
 
 
 def release_json(value: Any, names: dict[str, str], uses: dict[str, int], /) -> tuple[int, int]:

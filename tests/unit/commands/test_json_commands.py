@@ -230,7 +230,8 @@ def test_memory_estimate_is_within_ten_percent(value):
     Document.of(text.parse(raw))  # the first call may import a codec, which is not part of the documents
     gc.collect()
     tracemalloc.start()
-    kept = [Document.of(text.parse(raw)) for _ in range(100_000 // len(raw))]
+    # The parser shares recent names between documents, and the estimate is that of a document alone.
+    kept = [Document.of(text.parse(raw.replace(b"user:", b"%04d:" % at))) for at in range(100_000 // len(raw))]
     gc.collect()
     blocks = tracemalloc.take_snapshot().traces
     tracemalloc.stop()

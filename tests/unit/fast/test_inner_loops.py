@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.documents import text
 from raftkv.fast.containers import crc_index, hashes, json_trees, registers, sorted_rows, zsets
 from raftkv.fast.containers.registers import REGISTERS
 from tests.unit.examples import examples
@@ -86,16 +87,51 @@ def test_an_adopted_value_shares_names_but_no_containers(module):
     assert first["name"] is not value[0]["name"]
 
 
+def containers_in(value):
+    if type(value) not in (dict, list):
+        return set()
+    return {id(value)}.union(*map(containers_in, value.values() if type(value) is dict else value))
+
+
+@settings(deadline=None, max_examples=examples(60))
+@given(VALUES)
+def test_a_copied_value_is_the_same_and_shares_no_containers(value):
+    for copy in (compiled.copy_json(value), json_trees.copy_json(value)):
+        assert repr(copy) == repr(value)
+        assert containers_in(copy).isdisjoint(containers_in(value))
+
+
+@pytest.mark.parametrize("module", [compiled, json_trees])
+def test_single_characters_take_no_memory_of_their_own(module):
+    (first, second), _, _ = module.adopt_json(text.parse(b'["a","a"]'), {}, {})
+    assert first is second
+
+
+def test_a_failed_allocation_in_the_parser_raises_memory_error(allocation_hooks):
+    failures = 0
+    for allowed in range(40):
+        written = b'[{"name%d":"text","%b":1.5},"\\u00e9a",1000]' % (allowed, b"x" * 50)
+        try:
+            allocation_hooks.set_nomemory(allowed, allowed + 1)
+            try:
+                text._with_small_numbers(written)
+            finally:
+                allocation_hooks.remove_mem_hooks()
+        except MemoryError:
+            failures += 1
+    assert failures > 5
+
+
 def test_a_failed_allocation_raises_memory_error(allocation_hooks):
     value = [{"name": [1.5, "text"], f"other{at % 2}": {}} for at in range(300)]
     failures = 0
-    for allowed in range(0, 1500, 7):
+    for allowed in range(0, 3000, 7):
         names, uses, zeros = {}, {}, bytearray(REGISTERS)
         try:
             allocation_hooks.set_nomemory(allowed, allowed + 1)
             try:
                 compiled.count_registers(zeros)
-                compiled.release_json(compiled.adopt_json(value, names, uses)[0], names, uses)
+                compiled.release_json(compiled.adopt_json(compiled.copy_json(value), names, uses)[0], names, uses)
             finally:
                 allocation_hooks.remove_mem_hooks()
         except MemoryError:
