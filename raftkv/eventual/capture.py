@@ -129,7 +129,8 @@ class Capture:
             parts.append(Part(TEXT, self._text(stamp)))
         elif self.content is not None:
             touched = self.content.touched.items()
-            changes = [self._change(self.content, item, old, stamp) for item, old in touched]
+            with self.content.indexing(self.content.touched):
+                changes = [self._change(self.content, item, old, stamp) for item, old in touched]
             parts.append(Part(self.content.kind, changes, wiped=self.wipes))
         if self.format_version >= KEY_TTLS and (self.created or self.content is None):
             parts.append(Part(BIRTH, [Change(b"", b"" if self.created else None, list(self.entry.births))]))
@@ -139,8 +140,9 @@ class Capture:
 
     def _removal_of(self, kind: int, content: CrdtValue) -> Part:
         """Return the changes that remove every element of ``content``, the key's CRDT value of type ``kind``."""
-        for element in content.touched:
-            content.put(element, content.cell(element))  # restore the earlier state: the new write is never replicated
+        with content.indexing(content.touched):
+            for element in content.touched:
+                content.put(element, content.cell(element))  # restore it: the new write is never replicated
         if len(content.marks) < WIPED_MIN and self.discarded is None:
             return Part(kind, [cell.overwrite(element, None) for element, cell in content.cells()])
         return Part(kind, [cell.overwrite(element, None) for element, cell in content.counted_cells()], wiped=True)
@@ -156,7 +158,7 @@ class Capture:
         value = content.shown(element)
         if self.sums and value is not None:
             return self._sum(content, element, old, value, stamp)
-        return content.cell(element).overwrite(element, value)
+        return content.cell(element).overwrite(element, value) if element in content.marks else Change(element, value)
 
     def _sum(self, content: CrdtValue, element: bytes, old: Payload | None, value: Payload, stamp: Timestamp) -> Change:
         cell, total = content.cell(element), content.numbers.read(value)

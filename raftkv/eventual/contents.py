@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator
-from itertools import compress, islice
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import chain, compress, islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from raftkv.eventual.cells import SCORE_CODEC, STRING_CODEC, Cell, NumberCodec, visible_value
 from raftkv.eventual.garbage import drain
-from raftkv.eventual.operations import Payload
+from raftkv.eventual.operations import Change, Payload
 from raftkv.eventual.recency import WriteJournal
 from raftkv.eventual.timestamps import TIME_BYTES, HybridClock, Timestamp, VersionVector, covers, replica_of
 from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet, murmur
@@ -32,6 +33,9 @@ LARGE: Final = 256
 _ALL_BITS: Final = (1 << 8 * 14) - 1
 _DELETED_SINGLY: Final = 32
 """The most list elements that are deleted one by one. For more, copying the rest of the list once is cheaper."""
+SEARCHED_MAX: Final = 512
+"""The most list elements that are looked up one by one. Each lookup costs its distance from the nearer end."""
+_NO_INDEX: Final = nullcontext()
 _SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched", "undo_log")
 
 DeadSum: TypeAlias = tuple[bytes, Timestamp, Timestamp]
@@ -101,6 +105,10 @@ class CrdtValue:
     def _hide(self, element: bytes) -> None:
         raise NotImplementedError
 
+    def indexing(self, _elements: Collection[bytes], /) -> AbstractContextManager[None]:
+        """Return a context in which these elements are found in constant time. No others may be used in it."""
+        return _NO_INDEX
+
     # ------------------------------------------------------------ undo
     def save(self, log: UndoLog, /) -> bool:
         """Implement :meth:`raftkv.store.value_types.base.ValueType.save` for a container."""
@@ -154,13 +162,21 @@ class CrdtValue:
         else:
             self.set_mark(element, cell if cell.writes or cell.sums else None)
 
-    def put_write(self, element: bytes, stamp: Timestamp, value: Payload | None) -> None:
-        """Like :meth:`put`, for a cell with only the write ``stamp``, or an empty cell if ``value`` is None."""
-        if value is None:
-            self._hide(element)
-        else:
-            self._show(element, value)
-        self.set_mark(element, None if value is None else stamp)
+    def apply(self, changes: list[Change], stamp: Timestamp) -> None:
+        """Apply the changes of the operation ``stamp``."""
+        with self.indexing([change.element for change in changes]) if len(changes) > SEARCHED_MAX else _NO_INDEX:
+            for change in changes:
+                mark = self.marks.get(element := change.element)
+                if change.total is not None or change.gone != ([] if mark is None else [mark]):
+                    cell = self.cell(element)
+                    cell.apply(change, stamp)
+                    self.put(element, cell)
+                elif change.value is None:  # this case and the next only save building the cell
+                    self._hide(element)
+                    self.set_mark(element, None)
+                else:
+                    self._show(element, change.value)
+                    self.set_mark(element, stamp)
 
     def set_mark(self, element: bytes, mark: Timestamp | Cell | None) -> None:
         """Store an element's CRDT metadata, a timestamp or a :class:`Cell`, in ``marks``. None removes the metadata.
@@ -228,18 +244,19 @@ class CrdtValue:
         if len(marks) >= LARGE and 2 * len(kept) < len(marks):
             target: CrdtValue = KINDS[self.kind](self.home, self.key)
             target.dead = self.dead
-            for element in sorted(kept):
-                cell = self.cell(element)
-                cell.wipe(context)
-                target.put(element, cell)
+            self._wipe_into(target, sorted(kept), context)
             self.home.free(self.drained())
             return target
         stays = {element for element in kept if not isinstance(known := marks[element], Cell) or not known.writes}
-        for element in [mark for mark in marks if mark not in stays]:
-            cell = self.cell(element)
-            cell.wipe(context)
-            self.put(element, cell)
+        self._wipe_into(self, [mark for mark in marks if mark not in stays], context)
         return self
+
+    def _wipe_into(self, target: CrdtValue, elements: list[bytes], context: VersionVector) -> None:
+        with self.indexing(elements):
+            for element in elements:
+                cell = self.cell(element)
+                cell.wipe(context)
+                target.put(element, cell)
 
     def drained(self) -> Iterator[None]:
         """Free the contents of this container after it was deleted or replaced. This is a generator, so that the caller
@@ -493,7 +510,7 @@ def first_positions(stamp: Timestamp, count: int) -> list[bytes]:
 class CrdtList(ListValue, CrdtValue):
     """A sequence CRDT. ``places`` holds each element's position identifier, which is the same on every replica."""
 
-    __slots__ = (*_SLOTS, "home", "key", "places")
+    __slots__ = (*_SLOTS, "_indexed", "home", "key", "places")
     kind = LIST
     save, stop_logging = CrdtValue.save, CrdtValue.stop_logging
 
@@ -502,6 +519,8 @@ class CrdtList(ListValue, CrdtValue):
         self.home, self.key = home, key
         self._init_metadata()
         self.places: deque[bytes] = deque()
+        self._indexed: dict[bytes, bytes] | None = None
+        """During :meth:`indexing`, the values at both ends by position. Changes reach the list afterwards."""
 
     def fill(self, plain: Iterable[bytes]) -> None:
         """Copy the elements of a plain list that a command created."""
@@ -515,6 +534,40 @@ class CrdtList(ListValue, CrdtValue):
         values: dict[bytes, Any] = dict(zip(self.places, self, strict=True)) | self.touched
         for position, mark in self.marks.items():
             yield position, Cell({mark: values[position]}, {}) if type(mark) is bytes else self.cell(position)
+
+    def indexing(self, positions: Collection[bytes], /) -> AbstractContextManager[None]:
+        return self._indexing_ends(positions) if len(positions) > SEARCHED_MAX and self else _NO_INDEX
+
+    @contextmanager
+    def _indexing_ends(self, positions: Collection[bytes]) -> Iterator[None]:
+        """Index each half only as far in as the positions go, because a busy queue changes at both ends."""
+        places, size = self.places, len(self)
+        middle = places[size // 2]
+        head = self._index_of(max(filter(middle.__gt__, positions), default=b"") + b"\0")
+        tail = size - self._index_of(min(filter(middle.__le__, positions), default=places[-1]))
+        values = chain(self.slice(0, head), reversed(self.slice(size - tail, size)))
+        before = dict(zip(chain(islice(places, head), islice(reversed(places), tail)), values, strict=True))
+        self._indexed = after = before.copy()
+        try:
+            yield
+        finally:
+            self._indexed = None
+            if after != before:
+                self._replace_ends(head, tail, middle, after)
+
+    def _replace_ends(self, head: int, tail: int, middle: bytes, values: dict[bytes, bytes]) -> None:
+        positions = sorted(values)
+        split = bisect_left(positions, middle)
+        for count, end, pop in ((head, 0, ListValue.popleft), (tail, -1, ListValue.pop)):
+            for _ in range(count):
+                self._remove_place(end)
+                pop(self)
+        for position in reversed(positions[:split]):
+            self._add_place(0, position)
+            ListValue.appendleft(self, values[position])
+        for position in positions[split:]:
+            self._add_place(len(self), position)
+            ListValue.append(self, values[position])
 
     def _index_of(self, position: bytes) -> int:
         """Return the list index of the element with the position identifier ``position``, or the index at which such an
@@ -548,10 +601,15 @@ class CrdtList(ListValue, CrdtValue):
         return at if at < len(self) and self.places[at] == position else None
 
     def shown(self, element: bytes) -> Payload | None:
+        if self._indexed is not None:
+            return self._indexed.get(element)
         at = self.locate(element)
         return None if at is None else self[at]
 
     def _show(self, element: bytes, value: Payload) -> None:
+        if self._indexed is not None:
+            self._indexed[element] = cast("bytes", value)
+            return
         at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
             ListValue.__setitem__(self, at, cast("bytes", value))
@@ -560,6 +618,9 @@ class CrdtList(ListValue, CrdtValue):
         ListValue.insert(self, at, cast("bytes", value))
 
     def _hide(self, element: bytes) -> None:
+        if self._indexed is not None:
+            self._indexed.pop(element, None)
+            return
         at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
             self._remove_place(at)

@@ -269,10 +269,7 @@ class Entry:
         content = self.contents[part.kind]
         if part.wiped:
             content = self.contents[part.kind] = content.wiped(context)
-        for change in part.changes:
-            cell = content.cell(change.element)
-            cell.apply(change, stamp)
-            content.put(change.element, cell)
+        content.apply(part.changes, stamp)
 
     def apply_ttl(self, ttl: TtlChange, stamp: Timestamp) -> None:
         """Apply the TTL change of the operation with timestamp ``stamp``."""

@@ -72,8 +72,7 @@ def apply_fast(entry: Entry, operation: Operation) -> bool:
         left -= change.value is None
     if left <= 0:
         return False
-    for change in part.changes:
-        content.put_write(change.element, operation.stamp, change.value)
+    content.apply(part.changes, operation.stamp)
     return True
 
 
@@ -86,15 +85,16 @@ def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | No
     if Cell in map(type, map(marks.get, content.touched)):
         return None
     found = []
-    for element in content.touched:
-        value, mark = shown(element), marks.get(element)
-        if value is not None:
-            content.set_mark(element, stamp)
-        elif mark is None:
-            continue  # added and removed again
-        else:
-            content.set_mark(element, None)
-        found.append(Change(element, value, [] if mark is None else [mark]))  # type: ignore[list-item]  # no Cell
+    with content.indexing(content.touched):
+        for element in content.touched:
+            value, mark = shown(element), marks.get(element)
+            if value is not None:
+                content.set_mark(element, stamp)
+            elif mark is None:
+                continue  # added and removed again
+            else:
+                content.set_mark(element, None)
+            found.append(Change(element, value, [] if mark is None else [mark]))  # type: ignore[list-item]  # no Cell
     return found
 
 

@@ -56,10 +56,12 @@ def merge_entry(
         content: CrdtValue = entry.content(kind, home, row.key)
         seen = {row.element: Cell.from_row(row) for row in parts.get(kind, ())}
         # An empty vector removes nothing, so adding one row of a large value need not visit the others.
-        for element in dict.fromkeys([*content.marks, *seen]) if remote_vector else seen:
-            cell = content.cell(element)
-            cell.merge(seen.get(element) or Cell({}, {}), local_vector, remote_vector)
-            content.put(element, cell)
+        elements = dict.fromkeys([*content.marks, *seen]) if remote_vector else seen
+        with content.indexing(elements):
+            for element in elements:
+                cell = content.cell(element)
+                cell.merge(seen.get(element) or Cell({}, {}), local_vector, remote_vector)
+                content.put(element, cell)
     other = {stamp: (at_ms, over) for stamp, at_ms, over in row.deadlines}
     kept = {
         stamp: deadline

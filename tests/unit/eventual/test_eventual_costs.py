@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from itertools import pairwise
+from random import Random
 
 import pytest
 
 from chaos.sim.variants.eventual import EventualSimulation
+from raftkv.eventual import contents
 from raftkv.eventual.stripes import stripe_of
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock, assert_digests_are_current
 
@@ -84,6 +86,67 @@ def test_a_change_costs_the_same_at_ten_times_the_size(kind, commands):
         return count
 
     assert cost(3000) < 1.2 * cost(300)
+
+
+LONG = 4000
+PUSH = ("RPUSH", "k", *(number % 2 for number in range(LONG)))
+
+
+@pytest.mark.parametrize("exchange", [Node.replicate_from, Node.copy_stripes])
+@pytest.mark.parametrize("ttl", [[], [("EXPIRE", "k", 1000)]], ids=["fast", "general"])
+@pytest.mark.parametrize(
+    "commands",
+    [[PUSH], [("RENAME", "k", "new")], [("LREM", "k", 0, 1)], [("LREM", "k", 0, 1), ("DEL", "k")], [("DEL", "k")]],
+    ids=["push", "rename", "remove", "remove and delete", "delete"],
+)
+def test_a_large_change_does_not_search_a_list_for_each_element(monkeypatch, commands, ttl, exchange):
+    one, two = pair(PUSH, *ttl)
+    index_of, distances = contents.CrdtList._index_of, []
+
+    def measured(self, position):
+        distances.append(min(at := index_of(self, position), len(self) - at))
+        return at
+
+    monkeypatch.setattr(contents.CrdtList, "_index_of", measured)
+    two.run(*PUSH[: LONG // 2])
+    one.transaction(commands)
+    exchange(two, one)
+    exchange(one, two)
+    assert sum(distances) < 50 * LONG
+    assert (one.content(), one.digests()) == (two.content(), two.digests())
+
+
+def test_a_large_change_at_both_ends_does_not_visit_the_middle_of_a_list():
+    def cost(size):
+        one, two = pair(FILL["list"](size))
+        one.transaction([("LPOP", "k", 600), FILL["list"](600)])
+        return calls(lambda: two.replicate_from(one))
+
+    assert cost(20_000) < 1.2 * cost(2000)
+
+
+def random_list_command(rng):
+    end, value, count = rng.choice("LR"), rng.randrange(4), rng.randrange(1, 9)
+    push = f"{end}PUSH", "k", *rng.choices(range(4), k=count)
+    edits = [(f"{end}POP", "k", count), ("LREM", "k", 0, value), ("LSET", "k", count, value), ("LTRIM", "k", 1, -2)]
+    others = [("LINSERT", "k", "AFTER", value, 9), ("COPY", "k", "c", "REPLACE"), ("RENAME", "c", "k"), ("INCR", "n")]
+    return rng.choice([push] * 5 + edits + others + [("EXPIRE", "k", 1000), ("MOVE", "k", 5)])  # MOVE rolls back
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_indexing_a_list_changes_no_result(monkeypatch, seed):
+    def history():
+        rng, nodes = Random(seed), pair()
+        for _ in range(150):
+            node, other = rng.sample(nodes, 2)
+            node.transaction([random_list_command(rng) for _ in range(rng.randrange(1, 5))])
+            if rng.random() < 0.3:
+                other.replicate_from(node)
+            yield node.content(), other.content()
+
+    expected = [*history()]
+    monkeypatch.setattr(contents, "SEARCHED_MAX", 0)
+    assert [*history()] == expected
 
 
 @pytest.mark.parametrize("concurrent", [1, 300, 1500])
