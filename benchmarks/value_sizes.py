@@ -1,18 +1,24 @@
 """The memory of every type at all sizes, beside Redis 8.8: ``python -m benchmarks.compare --only value-sizes``.
 
-A case is a type, a kind of element, a size and a way of building the value. Its figure is the growth of resident memory
-while enough such values are built to take a few megabytes. Fresh servers for each case would take hours, so the cases of
-a type and a way follow each other on the same servers. One case can then pay for memory that the next one uses, so
-those that come near the goal are measured again, on fresh servers and with more values.
+A case is a type, a kind of element, a size and a way of building the value. It is measured in up to two passes.
+
+1. Every case is screened by its allocated bytes, which are exact even for a few values. They are traced in a state machine
+   in this process, and compared with Redis's ``used_memory``.
+2. Allocated bytes leave out fragmentation. So the growth of resident memory is measured too: for the worst case of each
+   type and way, and for the worst way of each value that comes near the goal. Each gets fresh servers, or it would reuse
+   what another had freed.
 """
 
 from __future__ import annotations
 
+import gc
+import re
 import socket
 import statistics
+import tracemalloc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, count, islice, product
+from itertools import chain, product
 from typing import Final, NamedTuple
 
 from benchmarks import tools
@@ -22,16 +28,18 @@ from benchmarks.tools import BenchError
 from benchmarks.values import OneNode
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import LOOPBACK
+from raftkv.machine.batch import PLAIN, Group, encode_group, header
+from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
+from raftkv.versions import LATEST
 
 Command = list[bytes]
 
-CASE_BYTES: Final = 2 * 2**20
-KEY_BYTES: Final = 32
-"""What a key takes in Redis beyond its MEMORY USAGE."""
+ALLOCATED_BYTES: Final = 32 * 1024
+RESIDENT_BYTES: Final = 12 * 2**20
+"""What the values of a case take in Redis, in each of the two passes."""
 SUSPECT_RATIO: Final = 1.7
-SUSPECT_FACTOR: Final = 6
-"""How many times as many values the second measurement builds."""
+NOW_MS: Final = 1_712_345_678_901
 PIPELINE_BYTES: Final = 32 * 1024
 KEY: Final = b"key:????????"
 """Stands for each key, which has the same length, in encoded commands."""
@@ -67,7 +75,7 @@ def _with_elements(name: bytes, items: dict[int, bytes]) -> Command:
 
 
 def _entry_id(number: int) -> bytes:
-    return b"%d-0" % (1_700_000_000_000 + number)
+    return b"%d-0" % (NOW_MS + number)
 
 
 _COPY: Final = [b"COPY", SOURCE, KEY]
@@ -110,15 +118,6 @@ class Case(NamedTuple):
     def __str__(self) -> str:
         return f"{self.type}, {self.way}, {self.size} of {self.elements}"
 
-    def key_count(self, port: int, total_bytes: int) -> int:
-        """Return how many values take about ``total_bytes`` in the Redis at ``port``."""
-        with Connection(LOOPBACK, port, timeout_s=FILL_WITHIN_S) as redis:
-            redis.request("DEL", KEY)
-            _send(port, _pipelines(self.steps(redis.request), [KEY]))
-            usage = redis.request("MEMORY", "USAGE", KEY)
-        assert isinstance(usage, int)
-        return max(2, total_bytes // (KEY_BYTES + usage))
-
     def steps(self, call: Callable[..., object]) -> list[list[Command]]:
         """Return the commands of each step. All keys take a step before any takes the next, which fragments memory."""
         kind, element = TYPES[self.type], ELEMENTS[self.elements]
@@ -130,12 +129,12 @@ class Case(NamedTuple):
         if self.way == "shrunk":
             assert kind.remove is not None
             return [[*kind.add(items), kind.remove({n: item for n, item in items.items() if n % 2})]]
-        call("DEL", SOURCE)
+        call(b"DEL", SOURCE)
         for name, _, *arguments in kind.add(items):
             call(name, SOURCE, *arguments)
         if self.way == "stored":
             return [[kind.store]]
-        dump = call("DUMP", SOURCE)
+        dump = call(b"DUMP", SOURCE)
         assert isinstance(dump, bytes)
         return [[[b"RESTORE", KEY, b"0", dump]]]
 
@@ -169,41 +168,104 @@ def _send(port: int, pipelines: Iterable[bytes]) -> None:
                     raise BenchError(f"the server replied {replies[replies.find(b'-') :][:200]!r}")
 
 
-def _bytes_each(system: LoadedSystem, chosen: Sequence[tuple[Case, int]]) -> list[float]:
-    """Return the bytes per key of each case. A part of the first is built beforehand, to fill the server's buffers."""
-    found, numbers = [], count()
+def _keys_of_one_slot(count: int) -> list[bytes]:
+    """A few keys in different slots would each pay for a table, which many keys share in a real database."""
+    return [b"{k}:%08d" % number for number in range(count)]
+
+
+def allocated_here(case: Case, key_count: int) -> float:
+    """Return the bytes that a state machine allocates per key. One value is built beforehand, to fill tables and caches."""
+    machine = StateMachine()
+
+    def apply(commands: bytes, count: int) -> object:
+        entry = header(NOW_MS, LATEST) + encode_group(Group(PLAIN, 0, count, commands))
+        (replies,) = machine.apply(machine.index + 1, entry)
+        assert isinstance(replies, list)
+        if errors := [reply for reply in replies if isinstance(reply, Exception)]:
+            raise BenchError(f"{case}: {errors[0]}")
+        return replies[0]
+
+    def traced_after(keys: list[bytes]) -> int:
+        for parts, count in steps:
+            apply(b"".join([key.join(parts) for key in keys]), count * len(keys))
+        gc.collect()  # also empties the interpreter's free lists
+        return tracemalloc.get_traced_memory()[0]
+
+    commands = case.steps(lambda *words: apply(encode_commands([words]), 1))
+    steps = [(encode_commands(step).split(KEY), len(step)) for step in commands]
+    first, *others = _keys_of_one_slot(1 + key_count)
+    gc.freeze()
+    tracemalloc.start()
+    try:
+        before = traced_after([first])
+        return (traced_after(others) - before) / key_count
+    finally:
+        tracemalloc.stop()
+        gc.unfreeze()
+
+
+def _allocated_in_redis(port: int, case: Case, key_count: int) -> float:
+    """Return the bytes per key that Redis frees in a flush. A transaction keeps its buffers from changing meanwhile."""
+    with Connection(LOOPBACK, port, timeout_s=FILL_WITHIN_S) as redis:
+        _send(port, _pipelines(case.steps(redis.request), _keys_of_one_slot(key_count)))
+        redis.request("DEL", SOURCE, "end")
+    with Connection(LOOPBACK, port, timeout_s=FILL_WITHIN_S) as redis:  # its reply buffer has not shrunk yet
+        for command in ("MULTI", "INFO memory", "FLUSHALL SYNC", "INFO memory"):
+            redis.request(*command.split())
+        before, after = map(int, re.findall(r"used_memory:(\d+)", str(redis.request("EXEC"))))
+    return (before - after) / key_count
+
+
+def _allocated(port: int, case: Case) -> tuple[float, float]:
+    """Return the allocated bytes per key, here and in the Redis at ``port``."""
+    key_count = 1
+    while key_count * (theirs := _allocated_in_redis(port, case, key_count)) < ALLOCATED_BYTES:
+        key_count *= 2
+    return allocated_here(case, key_count), theirs
+
+
+def _resident(system: LoadedSystem, case: Case, key_count: int) -> float:
+    """Return the resident bytes per key. A quarter as many are built beforehand, to fill the server's buffers."""
+    keys = [b"key:%08d" % number for number in range(key_count + key_count // 4 + 1)]
     with system, Connection(LOOPBACK, port := system.port, timeout_s=FILL_WITHIN_S) as connection:
         (pid,) = system.pids()
+        steps = case.steps(connection.request)
         system.wait_quiet()
-        for case, key_count in [(chosen[0][0], chosen[0][1] // 4 + 1), *chosen]:
-            keys = [b"key:%08d" % number for number in islice(numbers, key_count)]
-            steps, before = case.steps(connection.request), resident_mib(pid)
-            _send(port, _pipelines(steps, keys))
-            found.append(max(1.0, (resident_mib(pid) - before) * 2**20 / len(keys)))
-    return found[1:]
+        sizes_mib = []
+        for part in (keys[key_count:], keys[:key_count]):
+            _send(port, _pipelines(steps, part))
+            if isinstance(system, Redis8):
+                connection.request("MEMORY", "PURGE")  # jemalloc would return these pages within ten seconds
+            sizes_mib.append(resident_mib(pid))
+    return max(1.0, (sizes_mib[1] - sizes_mib[0]) * 2**20 / key_count)
 
 
-def _measure(run: Run, chosen: Sequence[Case], factor: int) -> dict[Case, tuple[float, float]]:
-    total_bytes = factor * CASE_BYTES * run.extent.memory_keys // FULL.memory_keys
-    with Redis8(run.directory) as redis:
-        counted = [(case, case.key_count(redis.port, total_bytes)) for case in chosen]
-    ours, theirs = (_bytes_each(kind(run.directory), counted) for kind in (OneNode, Redis8))
-    return dict(zip(chosen, zip(ours, theirs, strict=True), strict=True))
+def suspects(ratios: dict[Case, float]) -> list[Case]:
+    """Return the cases for the second pass, given the ratios of the first."""
+    rising = sorted(ratios, key=ratios.__getitem__)
+    by_way = {(case.type, case.way): case for case in rising}
+    by_value = {(case.type, case.elements, case.size): case for case in rising if ratios[case] > SUSPECT_RATIO}
+    return sorted({*by_way.values(), *by_value.values()})
 
 
 def _compare(run: Run) -> None:
     tools.install_extra_peer("redis-server", "8.8")
-    ratios = []
-    for name, way in product(TYPES, WAYS):
-        if chosen := [case for case in cases(name, way) if run.extent.includes(str(case))]:
-            for case, first in _measure(run, chosen, 1).items():
-                is_suspect = first[0] > SUSPECT_RATIO * first[1]
-                ours, theirs = _measure(run, [case], SUSPECT_FACTOR)[case] if is_suspect else first
-                run.figures_of_keys(f"value-sizes/memory : Redis 8.8, {case}", [ours / theirs])
-                ratios.append(ours / theirs)
-    if ratios:
-        run.figures_of_keys("value-sizes/memory : Redis 8.8, median", [statistics.median(ratios)])
-        run.figures_of_keys("value-sizes/memory : Redis 8.8, worst", [max(ratios)])
+    chosen = [case for pair in product(TYPES, WAYS) for case in cases(*pair) if run.extent.includes(str(case))]
+    allocated, resident, redis_bytes = {}, {}, {}
+    with Redis8(run.directory) as redis:
+        for case in chosen:
+            ours, redis_bytes[case] = _allocated(redis.port, case)
+            allocated[case] = ours / redis_bytes[case]
+            run.figures(f"value-sizes/allocated : Redis 8.8, {case}", [allocated[case]])
+    for case in suspects(allocated):
+        key_count = max(2, int(RESIDENT_BYTES * run.extent.memory_keys / FULL.memory_keys / redis_bytes[case]))
+        ours, theirs = (_resident(kind(run.directory), case, key_count) for kind in (OneNode, Redis8))
+        resident[case] = ours / theirs
+        run.figures_of_keys(f"value-sizes/memory : Redis 8.8, {case}", [resident[case]])
+    if chosen:
+        run.figures("value-sizes/allocated : Redis 8.8, median", [statistics.median(allocated.values())])
+        run.figures("value-sizes/allocated : Redis 8.8, worst", [max(allocated.values())])
+        run.figures_of_keys("value-sizes/memory : Redis 8.8, worst", [max(resident.values())])
 
 
 def measure(run: Run) -> None:
