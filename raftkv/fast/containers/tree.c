@@ -130,6 +130,25 @@ static inline int merge_children(Tree *tree, Node *parent, int at)
     return 1;
 }
 
+/* Move the slots of a node's leaves to the left, and free the leaves that become empty. Merging alone would let
+ * scattered removals leave them a third full. */
+static void refill_leaves(Tree *tree, Node *parent)
+{
+    for (int at = 1; at < parent->count;) {
+        Node *left = inner(parent)->children[at - 1], *right = inner(parent)->children[at];
+        int moved = Py_MIN(Py_MAX(REFILLED - left->count, 0), right->count);
+        move_slots(left, left->count, right, 0, moved);
+        move_slots(right, 0, right, moved, right->count - moved);
+        inner(parent)->sizes[at - 1] = left->count += moved;
+        if ((inner(parent)->sizes[at] = right->count -= moved)) {
+            copy_first_slot(parent, at++);
+        } else {
+            close_slot(parent, at);
+            free_node(tree, right);
+        }
+    }
+}
+
 /* ---------------------------------------------------------------- search */
 /* Count the slots before (key, name), and with `inclusive` also one that equals it. The node must have keys. */
 static inline int count_before(const Node *node, uint64_t key, Element name, int inclusive)
@@ -298,8 +317,13 @@ void tree_remove(Tree *tree, size_t rank)
             continue;
         }
         copy_first_slot(parent, at);
-        if (!merge_children(tree, parent, at - 1))
+        if (level == path.leaf - 1) {
+            size_t size = level ? inner(path.nodes[level - 1])->sizes[path.at[level - 1]] : tree->size;
+            if (size <= (size_t)(parent->count - 1) * SPARSE_MAX)
+                refill_leaves(tree, parent);
+        } else if (!merge_children(tree, parent, at - 1)) {
             (void)merge_children(tree, parent, at);
+        }
     }
     tree->size--;
     while ((root = tree->root) && root->count <= root->is_inner) {

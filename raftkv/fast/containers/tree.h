@@ -10,7 +10,9 @@
 enum {
     FANOUT = 31,     /* leaves take 256, 384 or 504 bytes */
     SHARED_MIN = 4,  /* a full leaf passes slots to a neighbour with this much room, instead of splitting */
-    MERGED_MAX = 20, /* neighbours merge if together they have at most this many slots */
+    MERGED_MAX = 20, /* neighbouring inner nodes merge if together they have at most this many slots */
+    SPARSE_MAX = 24, /* the leaves of a node are refilled once they average this many slots, not counting one leaf */
+    REFILLED = 28,   /* the slots that each then gets */
     HEIGHT_MAX = 24, /* 2^32 entries need about ten levels */
 };
 

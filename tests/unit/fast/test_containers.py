@@ -441,3 +441,13 @@ def test_other_threads_run_during_work_on_a_large_container(work):
 def test_a_hash_that_redis_keeps_in_a_listpack_takes_less_than_twice_its_strings(length):
     value = compiled.HashValue((b"%0*d" % (length, number), bytes(length)) for number in range(512))
     assert value.memory(0) < 1.7 * 512 * 2 * length
+
+
+@pytest.mark.parametrize("size", [700, 6000])
+def test_scattered_removals_leave_the_trees_dense(size):
+    items = [(b"%d" % number, number) for number in range(size)]
+    value, fresh = compiled.ZSet(items), compiled.ZSet(items[::2])
+    for name, _ in items[1::2]:
+        value.remove(name)
+    assert contents(value) == contents(fresh)
+    assert value.memory(0) < 1.25 * fresh.memory(0)
