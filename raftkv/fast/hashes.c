@@ -40,13 +40,14 @@ Outcome hincrby(Run *run, const Call *call)
     PyObject *stored;
     Place place;
     Element value;
+    uint8_t spelled[SPELLED_ROW_BYTES];
     char line[LINE_MAX_BYTES];
     long long increment, number = 0;
     Outcome outcome = number_in(&call->argv[3], &increment) ? table_at(run, call, &HashValueType, &fields) : FALLBACK;
     if (outcome != DONE)
         return outcome;
     place = find_arg(fields, &call->argv[2]);
-    if (place.row && (value = row_value(place.row), !parse_integer(value.at, value.size, DIGITS_MAX, &number)))
+    if (place.row && (value = row_value(spelled_row(fields, place.row, spelled)), !parse_integer(value.at, value.size, DIGITS_MAX, &number)))
         return FALLBACK;
     number += increment; /* both have at most 18 digits */
     value = (Element){line + 1, write_number(line, ':', number) - 3, NULL};
@@ -61,9 +62,10 @@ Outcome hincrby(Run *run, const Call *call)
 Outcome hdel(Run *run, const Call *call) { return remove_rows(run, call, &HashValueType); }
 
 /* ---------------------------------------------------------------- read */
-static inline int put_field_value(Run *run, const uint8_t *row)
+static inline int put_field_value(Run *run, const Table *fields, const uint8_t *row)
 {
-    return row ? put_bulk_element(&run->replies, row_value(row)) : put_nil(&run->replies);
+    uint8_t spelled[SPELLED_ROW_BYTES];
+    return row ? put_bulk_element(&run->replies, row_value(spelled_row(fields, row, spelled))) : put_nil(&run->replies);
 }
 
 Outcome hget(Run *run, const Call *call)
@@ -75,7 +77,7 @@ Outcome hget(Run *run, const Call *call)
         return outcome;
     row = find_arg(fields, &call->argv[2]).row;
     run->misses += row == NULL;
-    return put_field_value(run, row) ? DONE : FALLBACK;
+    return put_field_value(run, fields, row) ? DONE : FALLBACK;
 }
 
 Outcome hexists(Run *run, const Call *call) { return has_row(run, call, &HashValueType); }
@@ -89,7 +91,7 @@ Outcome hmget(Run *run, const Call *call)
     if (outcome != DONE || !put_number(&run->replies, '*', call->count - 2))
         return FALLBACK;
     for (int i = 2; i < call->count; i++)
-        if (!put_field_value(run, find_arg(fields, &call->argv[i]).row))
+        if (!put_field_value(run, fields, find_arg(fields, &call->argv[i]).row))
             return FALLBACK;
     return DONE;
 }

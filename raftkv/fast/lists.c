@@ -39,7 +39,7 @@ static Outcome take(Run *run, const Call *call, int left)
         return FALLBACK;
     spot = list_seek(list, left ? 0 : list->count - 1);
     /* Write the reply first: if it does not fit, the element has not been removed yet. */
-    if (!put_bulk_element(&run->replies, decode_element(spot_bytes(spot))))
+    if (!put_bulk_element(&run->replies, spot_element(&spot)))
         return FALLBACK;
     list_remove(list, spot);
     return after_removal(run, call, list->count);

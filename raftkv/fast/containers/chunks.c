@@ -1,6 +1,6 @@
 #include "chunks.h"
 
-enum { CHUNK_MAX = 64 };
+enum { CHUNK_MAX = 64, BINARY_BYTES = 1 + sizeof(int64_t) };
 
 /* These precede a chunk in its allocation, except in a list that has never needed a second chunk. */
 typedef struct {
@@ -20,7 +20,7 @@ static inline char *chunk_block(Chunk *chunk) { return (char *)chunk - links_byt
 /* Return the bytes of a chunk's allocation up to an offset in its elements. */
 static inline size_t chunk_bytes(const Chunk *chunk, size_t offset) { return links_bytes(chunk->is_linked) + sizeof(Chunk) + offset; }
 
-static inline uint32_t chunk_grains(const Chunk *chunk) { return (uint32_t)whole_grains(block_bytes(chunk_bytes(chunk, chunk->size))); }
+inline uint32_t chunk_grains(const Chunk *chunk) { return (uint32_t)whole_grains(block_bytes(chunk_bytes(chunk, chunk->size))); }
 
 static inline uint32_t referenced_grains(const uint8_t *run, size_t size) { return (uint32_t)(referenced_bytes(run, size) / GRAIN); }
 
@@ -55,7 +55,7 @@ inline Spot list_seek(const List *list, size_t index)
 {
     size_t within = index;
     Chunk *chunk = chunk_of(list, &within);
-    return (Spot){chunk, spot_in(chunk, within).offset, (uint32_t)index};
+    return (Spot){.chunk = chunk, .offset = spot_in(chunk, within).offset, .index = (uint32_t)index};
 }
 
 /* ---------------------------------------------------------------- chunks */
@@ -70,15 +70,26 @@ static inline void update_neighbours(Chunk *chunk, int is_alone)
     links_of(links_of(chunk)->next)->previous = chunk;
 }
 
+/* Write a run as a binary chunk holds it. Return false if some element is no long integer. */
+static inline int encode_binary(uint8_t *to, const uint8_t *run, size_t count)
+{
+    for (int64_t number; count && is_long_integer(decode_element(run), &number); count--, run += encoded_size(run))
+        to += encode_element(to, (Element){(char *)&number, sizeof number, NULL});
+    return !count;
+}
+
 Chunk *add_chunk(List *list, Chunk *previous, int is_linked, const uint8_t *run, size_t size, size_t count)
 {
-    char *block = data_malloc(links_bytes(is_linked) + sizeof(Chunk) + size);
+    uint8_t binary[CHUNK_MAX * BINARY_BYTES];
+    int is_binary = encode_binary(binary, run, count);
+    size_t stored = is_binary ? count * BINARY_BYTES : size;
+    char *block = data_malloc(links_bytes(is_linked) + sizeof(Chunk) + stored);
     Chunk *chunk;
     if (!block)
         return (Chunk *)PyErr_NoMemory();
     chunk = (Chunk *)(block + links_bytes(is_linked));
-    *chunk = (Chunk){(uint8_t)count, (uint8_t)is_linked, (uint16_t)size};
-    memcpy(chunk->elements, run, size);
+    *chunk = (Chunk){(uint8_t)count, (uint8_t)is_linked, (uint8_t)is_binary, (uint16_t)stored};
+    memcpy(chunk->elements, is_binary ? binary : run, stored);
     if (previous)
         *links_of(chunk) = (Links){previous, next_chunk(previous)};
     else
@@ -94,6 +105,7 @@ static int add_links(List *list)
     Chunk *bare = list->head;
     if (!add_chunk(list, NULL, 1, bare->elements, bare->size, bare->count))
         return 0;
+    list->head->is_binary |= bare->is_binary;
     list->grains -= chunk_grains(bare);
     data_free(bare);
     return 1;
@@ -114,15 +126,16 @@ void remove_chunk(List *list, Chunk *chunk)
     data_free(chunk_block(chunk));
 }
 
-/* Like splice_elements(), at a spot, where the number of elements changes by `more`. Some element must remain. */
-static inline int splice_chunk(List *list, Spot spot, size_t removed, const uint8_t *with, size_t added, int more)
+/* Like splice_elements(), at a spot, where the number of elements changes by `more`. Some element must remain.
+ * Return the chunk's new address, or NULL. */
+static inline Chunk *splice_chunk(List *list, Spot spot, size_t removed, const uint8_t *with, size_t added, int more)
 {
     Chunk *chunk = spot.chunk;
     int is_head = list->head == chunk, is_alone = next_chunk(chunk) == chunk, is_linked = chunk->is_linked;
     uint32_t before = chunk_grains(chunk) + referenced_grains(spot_bytes(spot), removed);
     char *block = splice_elements(chunk_block(chunk), chunk_bytes(chunk, chunk->size), chunk_bytes(chunk, spot.offset), removed, with, added);
     if (!block)
-        return 0;
+        return NULL;
     chunk = (Chunk *)(block + links_bytes(is_linked));
     update_neighbours(chunk, is_alone);
     list->head = is_head ? chunk : list->head;
@@ -130,7 +143,34 @@ static inline int splice_chunk(List *list, Spot spot, size_t removed, const uint
     chunk->count = (uint8_t)(chunk->count + more);
     list->count += more;
     list->grains += chunk_grains(chunk) + referenced_grains(with, added) - before;
-    return 1;
+    return chunk;
+}
+
+/* Like put_encoded(), in a binary chunk that has to become one of strings. */
+static int spell_chunk(List *list, Spot spot, const uint8_t *encoded, size_t size, int is_added)
+{
+    uint8_t run[CHUNK_MAX * LINE_MAX_BYTES + ENCODED_MAX], *to = run;
+    Chunk *chunk = spot.chunk;
+    for (Spot from = {.chunk = chunk}; from.offset <= chunk->size; from.offset += BINARY_BYTES) {
+        if (from.offset == spot.offset)
+            to = (uint8_t *)memcpy(to, encoded, size) + size;
+        if (from.offset < chunk->size && (is_added || from.offset != spot.offset))
+            to += encode_element(to, spot_element(&from));
+    }
+    if ((chunk = splice_chunk(list, (Spot){.chunk = chunk}, chunk->size, run, to - run, is_added)))
+        chunk->is_binary = 0;
+    return chunk != NULL;
+}
+
+/* Add an element before a spot, or replace the one there. Return false if memory runs out. */
+static inline int put_encoded(List *list, Spot spot, const uint8_t *encoded, size_t size, int is_added)
+{
+    uint8_t binary[BINARY_BYTES];
+    size_t removed = is_added ? 0 : encoded_size(spot_bytes(spot));
+    int is_binary = spot.chunk->is_binary;
+    if (is_binary && !encode_binary(binary, encoded, 1))
+        return spell_chunk(list, spot, encoded, size, is_added);
+    return splice_chunk(list, spot, removed, is_binary ? binary : encoded, is_binary ? BINARY_BYTES : size, is_added) != NULL;
 }
 
 /* Move the second half of a full chunk to a new one. Return false if memory runs out. */
@@ -141,10 +181,11 @@ static int split_chunk(List *list, Chunk *chunk)
     Chunk *added = add_chunk(list, chunk, 1, spot_bytes(half), size, CHUNK_MAX / 2);
     if (!added)
         return 0;
-    retain_elements(added->elements, size, 0);
+    added->is_binary |= chunk->is_binary;
+    retain_elements(added->elements, added->size, 0);
     list->count += CHUNK_MAX / 2;
-    list->grains += referenced_grains(added->elements, size);
-    return splice_chunk(list, half, size, NULL, 0, -CHUNK_MAX / 2);
+    list->grains += referenced_grains(added->elements, added->size);
+    return splice_chunk(list, half, size, NULL, 0, -CHUNK_MAX / 2) != NULL;
 }
 
 /* ---------------------------------------------------------------- change */
@@ -153,7 +194,7 @@ static inline void record_element(List *list, ChangeKind kind, Spot spot)
     Journal *journal = journal_for_change(list);
     if (journal)
         journal_record(journal, (Change){kind, list->count, .index = spot.index}, EMPTY_ELEMENT,
-                       kind == WAS_ADDED ? EMPTY_ELEMENT : decode_element(spot_bytes(spot)));
+                       kind == WAS_ADDED ? EMPTY_ELEMENT : spot_element(&spot));
 }
 
 static inline int insert_encoded(List *list, size_t index, const uint8_t *encoded, size_t size)
@@ -166,11 +207,11 @@ static inline int insert_encoded(List *list, size_t index, const uint8_t *encode
     if (index && index < list->count) {
         size_t within = index;
         chunk = chunk_of(list, &within);
-        return (chunk->count < CHUNK_MAX || split_chunk(list, chunk)) && splice_chunk(list, list_seek(list, index), 0, encoded, size, 1);
+        return (chunk->count < CHUNK_MAX || split_chunk(list, chunk)) && put_encoded(list, list_seek(list, index), encoded, size, 1);
     }
     chunk = index ? tail : chunk;
     if (chunk && chunk->count < CHUNK_MAX)
-        return splice_chunk(list, (Spot){chunk, index ? chunk->size : 0, (uint32_t)index}, 0, encoded, size, 1);
+        return put_encoded(list, (Spot){.chunk = chunk, .offset = index ? chunk->size : 0}, encoded, size, 1);
     if (!(chunk = add_chunk(list, tail, tail != NULL, encoded, size, 1)))
         return 0;
     list->head = index ? list->head : chunk;
@@ -195,7 +236,7 @@ inline int list_replace(List *list, Spot spot, Element element)
     uint8_t encoded[ENCODED_MAX];
     size_t size = encode_element(encoded, element);
     record_element(list, WAS_REPLACED, spot);
-    if (size && splice_chunk(list, spot, encoded_size(spot_bytes(spot)), encoded, size, 0))
+    if (size && put_encoded(list, spot, encoded, size, 0))
         return 1;
     release_elements(encoded, size);
     return 0;

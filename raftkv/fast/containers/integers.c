@@ -33,11 +33,11 @@ static inline void set_integer(uint8_t *at, int width, int64_t number)
         memcpy(at, &number, sizeof number);
 }
 
-inline uint8_t *find_integer(uint8_t *array, size_t size, int width, Element name)
+inline uint8_t *find_integer(uint8_t *array, size_t size, int width, size_t stride, Element name)
 {
     int64_t number;
     if (is_integer(&(Arg){name.at, name.size}, &number))
-        for (size_t at = 0; at < size; at += width)
+        for (size_t at = 0; at < size; at += stride)
             if (integer_at(array + at, width) == number)
                 return array + at;
     return NULL;

@@ -9,7 +9,8 @@ static Py_ssize_t List_length(List *self) { return self->count; }
 
 static PyObject *List_item(List *self, Py_ssize_t index)
 {
-    return check_index(index, self->count) ? bytes_of_element(decode_element(spot_bytes(list_seek(self, index)))) : NULL;
+    Spot spot;
+    return check_index(index, self->count) ? (spot = list_seek(self, index), bytes_of_element(spot_element(&spot))) : NULL;
 }
 
 static PyObject *fetch_elements(PyObject *owner, Py_ssize_t start, Py_ssize_t stop, int Py_UNUSED(what))
@@ -99,10 +100,12 @@ PyObject *copy_list(const List *source, int detach)
             return NULL;
         }
         retain_elements(last->elements, last->size, detach);
+        last->is_binary |= chunk->is_binary;
         copy->count += last->count;
+        copy->grains -= chunk_grains(chunk); /* add_chunk() has counted its copy, which may be smaller */
     }
     if (copy)
-        copy->grains = source->grains;
+        copy->grains += source->grains;
     return (PyObject *)copy;
 }
 
@@ -153,7 +156,7 @@ static PyObject *pop_element(List *self, Py_ssize_t index)
     if (!check_index(index, self->count))
         return NULL;
     spot = list_seek(self, index);
-    if ((item = bytes_of_element(decode_element(spot_bytes(spot)))))
+    if ((item = bytes_of_element(spot_element(&spot))))
         list_remove(self, spot);
     return item;
 }

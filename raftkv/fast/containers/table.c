@@ -69,6 +69,18 @@ inline uint64_t score_key(double score)
     return bits >> 63 ? ~bits : bits | 1ULL << 63;
 }
 
+static inline size_t integer_row_size(const Table *table) { return table->kind == HASH_TABLE ? 2 * table->width : table->width; }
+
+inline const uint8_t *spelled_row(const Table *table, const uint8_t *row, uint8_t to[SPELLED_ROW_BYTES])
+{
+    if (!table->width)
+        return row;
+    spell_integer(to, integer_at(row, table->width));
+    if (table->kind == HASH_TABLE)
+        spell_integer(to + encoded_size(to), integer_at(row + table->width, table->width));
+    return to;
+}
+
 /* Return the size of the row, or 0 if memory runs out. */
 static inline size_t encode_row(const Table *table, uint8_t row[ROW_BYTES_MAX], Element name, Element value)
 {
@@ -102,7 +114,7 @@ inline Place table_find(const Table *table, Element name)
 {
     Place place = {0};
     if (!table->is_indexed) {
-        place.row = table->width ? find_integer(table->rows, table->size, table->width, name) : find_packed(table, name);
+        place.row = table->width ? find_integer(table->rows, table->size, table->width, integer_row_size(table), name) : find_packed(table, name);
         return place;
     }
     place.crc = crc32_of(name);
@@ -176,7 +188,7 @@ inline const uint8_t *walk_next(Walk *walk)
     } else if (walk->order == BY_SCORE) {
         row = walk->sorted[walk->rank++];
     } else if (walk->table->width) {
-        row = spell_integer(walk->spelled, integer_at(row + walk->rank++ * walk->table->width, walk->table->width));
+        row = spelled_row(walk->table, row + walk->rank++ * integer_row_size(walk->table), walk->spelled);
     } else {
         walk->row += row_size(walk->table, row);
     }
@@ -373,9 +385,9 @@ static int convert_table(Table *table, int to_indexed)
     return 1;
 }
 
-static inline int takes_integer(const Table *table)
+static inline int takes_integers(const Table *table, int is_new)
 {
-    return table->width ? table->count < PACKED_ROWS_MAX : table->kind == SET_TABLE && !table->count && !table->is_indexed;
+    return table->width ? table->count + is_new <= PACKED_ROWS_MAX : !table->count && !table->is_indexed;
 }
 
 static int add_integer(Table *table, int64_t number)
@@ -389,6 +401,19 @@ static int add_integer(Table *table, int64_t number)
         table->size = (uint16_t)(++table->count * width);
     }
     return rows != NULL;
+}
+
+/* Replace a row of a hash of integers, or add one if `row` is NULL. */
+static int put_integer_pair(Table *table, uint8_t *row, const int64_t pair[2])
+{
+    if (row)
+        memcpy(row, pair, 2 * sizeof *pair);
+    else if (!splice_rows(table, table->size, 0, (const uint8_t *)pair, 2 * sizeof *pair))
+        return 0;
+    table->width = sizeof *pair;
+    table->had_references = 0;
+    table->count += !row;
+    return 1;
 }
 
 static int store_row(Table *table, Place *place, const uint8_t *row, size_t size)
@@ -432,16 +457,22 @@ int table_put_at(Table *table, Place place, Element name, Element value)
 {
     uint8_t row[ROW_BYTES_MAX];
     size_t size;
-    int64_t number;
+    int64_t numbers[2];
     Journal *journal;
     int is_new = !place.row;
     if (!is_new && (table->kind == SET_TABLE || (table->kind == SCORE_TABLE && !compare_elements(row_value(place.row), value))))
         return 0;
     if (table->is_indexed && (journal = journal_for_change(table)))
         record_row(journal, table, is_new ? WAS_ADDED : WAS_REPLACED, &place);
-    if (takes_integer(table) && is_integer(&(Arg){name.at, name.size}, &number))
-        return add_integer(table, number) ? 1 : -1;
-    if ((table->width && !convert_table(table, 0)) || !(size = encode_row(table, row, is_new ? name : decode_element(place.row), value)))
+    if (takes_integers(table, is_new)) {
+        if (table->kind == SET_TABLE && is_integer(&(Arg){name.at, name.size}, numbers))
+            return add_integer(table, numbers[0]) ? 1 : -1;
+        if (table->kind == HASH_TABLE && is_long_integer(name, numbers) && is_long_integer(value, numbers + 1))
+            return put_integer_pair(table, place.row, numbers) ? is_new : -1;
+    }
+    if (table->width)
+        return convert_table(table, 0) ? table_put(table, name, value) : -1;
+    if (!(size = encode_row(table, row, is_new ? name : decode_element(place.row), value)))
         return -1;
     table->had_references |= name.size > INLINE_MAX || value.size > INLINE_MAX;
     if (store_row(table, &place, row, size))
@@ -492,8 +523,8 @@ void table_remove_at(Table *table, Place place)
             record_row(journal, table, WAS_REMOVED, &place);
         remove_entry(table, &place);
     } else if (table->width) {
-        table->rows = remove_integer(table->rows, table->size, table->width, place.row);
-        table->size -= table->width;
+        table->rows = remove_integers(table->rows, table->size, integer_row_size(table), place.row, table->kind == HASH_TABLE);
+        table->size -= integer_row_size(table);
         table->width = table->size ? table->width : 0;
     } else {
         size_t size = row_size(table, place.row);

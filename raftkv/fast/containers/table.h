@@ -4,8 +4,9 @@
  * takes the place. The order is replicated state; which form a table has is not.
  *
  * A small table is *packed*: its rows follow each other in one allocation, and every lookup scans them. In a set of
- * integers they are numbers instead of strings (integers.h). A large table is *indexed*: each row is a TreeEntry in two
- * or three trees. A change that fails for lack of memory changes nothing. */
+ * integers, and in a hash whose names and values are all long integers, they are numbers instead of strings (integers.h).
+ * A large table is *indexed*: each row is a TreeEntry in two or three trees.
+ * A change that fails for lack of memory changes nothing. */
 #pragma once
 
 #include "journal.h"
@@ -18,6 +19,7 @@ enum {
     PACKED_BYTES_MAX = 32768, /* beyond this, rows are long enough that the trees add less than two thirds */
     REPACKED_ROWS_MAX = 64, /* a table that shrinks to this and to a quarter of PACKED_BYTES_MAX is packed again */
     ROW_BYTES_MAX = 2 * ENCODED_MAX,
+    SPELLED_ROW_BYTES = 2 * LINE_MAX_BYTES,
     SCORE_BYTES = 8,
     TABLE_ROWS_MAX = INT32_MAX,
     NUMBERS_PER_ROW = 256, /* rows are renumbered once they have used up this many sequence numbers each */
@@ -41,12 +43,12 @@ typedef struct {
     uint8_t kind;
     uint8_t is_indexed : 1, had_references : 1; /* the latter never with a width */
     uint8_t is_queue : 1; /* a sorted set that is seldom ranked beyond its first rows, so it stays packed like a hash */
-    uint8_t width : 4; /* the bytes per row of a set of integers, which is never empty; otherwise 0 */
+    uint8_t width : 4; /* the bytes per number of a table of integers, which is never empty; otherwise 0 */
 } Table;
 
 /* The result of a lookup, valid until the table changes. */
 typedef struct {
-    uint8_t *row; /* NULL if the name is missing; not to be decoded in a set */
+    uint8_t *row; /* NULL if the name is missing; to be decoded only through spelled_row() */
     TreeEntry *entry; /* this and the rest only in an indexed table */
     size_t rank;
     uint32_t crc;
@@ -73,6 +75,9 @@ static inline size_t row_size(const Table *table, const uint8_t *row)
 
 static inline Element row_value(const uint8_t *row) { return decode_element(row + encoded_size(row)); }
 
+/* Return a stored row as encoded elements, which in a table of integers are written to `to`. */
+const uint8_t *spelled_row(const Table *table, const uint8_t *row, uint8_t to[SPELLED_ROW_BYTES]);
+
 double row_score(const uint8_t *row);
 
 /* Return an integer that is ordered like the score. */
@@ -96,7 +101,7 @@ typedef struct {
     union {
         Path path;
         const uint8_t *sorted[PACKED_ROWS_MAX];
-        uint8_t spelled[LINE_MAX_BYTES];
+        uint8_t spelled[SPELLED_ROW_BYTES];
     };
 } Walk;
 
@@ -105,7 +110,7 @@ void walk_between(Walk *walk, const Table *table, Order order, size_t rank, size
 
 static inline void walk_from(Walk *walk, const Table *table, Order order, size_t rank) { walk_between(walk, table, order, rank, table->count); }
 
-/* Return the next row, which must exist. That of a set is valid only until the next step. */
+/* Return the next row, which must exist. That of a set or hash is valid only until the next step. */
 const uint8_t *walk_next(Walk *walk);
 
 static inline const uint8_t *row_at(Walk *walk, const Table *table, Order order, size_t rank)

@@ -69,7 +69,7 @@ static PyObject *object_at(Table *self, PyObject *position, int what)
     return check_index(rank, self->count) ? row_object(self, row_at(&walk, self, what & ROWS_SORTED ? BY_SCORE : BY_ORDER, rank), what) : NULL;
 }
 
-/* Return the addresses of all rows, or NULL on an exception. A set of integers has none. */
+/* Return the addresses of all rows, or NULL on an exception. A table of integers has none. */
 static const uint8_t **list_rows(const Table *table, Order order)
 {
     const uint8_t **rows = PyMem_Malloc(table->count * sizeof *rows);
@@ -260,12 +260,18 @@ static PyObject *Table_copy(Table *self, PyObject *Py_UNUSED(none)) { return cop
 static PySequenceMethods TABLE_SEQUENCE = {.sq_length = Table_length, .sq_contains = Table_contains};
 
 /* ---------------------------------------------------------------- mappings: HashValue and ZSet.scores */
+static inline PyObject *value_object(const Table *table, const uint8_t *found)
+{
+    uint8_t spelled[SPELLED_ROW_BYTES];
+    return row_object(table, spelled_row(table, found, spelled), ROW_VALUES);
+}
+
 static PyObject *Mapping_item(PyObject *self, PyObject *name)
 {
     const uint8_t *row = find_object(table_behind(self), name).row;
     if (!row)
         PyErr_SetObject(PyExc_KeyError, name);
-    return row ? row_object(table_behind(self), row, ROW_VALUES) : NULL;
+    return row ? value_object(table_behind(self), row) : NULL;
 }
 
 static PyObject *Mapping_get(PyObject *self, PyObject *const *args, Py_ssize_t nargs)
@@ -274,7 +280,7 @@ static PyObject *Mapping_get(PyObject *self, PyObject *const *args, Py_ssize_t n
     if (!has_arguments(nargs, 1, 2))
         return NULL;
     row = find_object(table_behind(self), args[0]).row;
-    return row ? row_object(table_behind(self), row, ROW_VALUES) : Py_NewRef(nargs == 2 ? args[1] : Py_None);
+    return row ? value_object(table_behind(self), row) : Py_NewRef(nargs == 2 ? args[1] : Py_None);
 }
 
 static PyObject *Mapping_keys(PyObject *self, PyObject *Py_UNUSED(none)) { return iterate_rows(self, ROW_NAMES); }
@@ -341,7 +347,7 @@ static PyObject *Hash_pop(Table *self, PyObject *const *args, Py_ssize_t nargs)
         return NULL;
     if (!(place = find_object(self, args[0])).row)
         return nargs == 2 ? Py_NewRef(args[1]) : Mapping_item((PyObject *)self, args[0]);
-    if ((value = row_object(self, place.row, ROW_VALUES)))
+    if ((value = value_object(self, place.row)))
         table_remove_at(self, place);
     return value;
 }
