@@ -22,13 +22,14 @@ are therefore part of the value: two streams with the same entries may differ in
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
 from operator import itemgetter
 from struct import Struct
 from sys import getsizeof
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
@@ -85,6 +86,8 @@ _BLOCKS: Final = Struct("<I")
 _ONE_BLOCK: Final = _BLOCKS.pack(1)
 _RUN_BYTES: Final = 32 * 1024
 """The most that the blocks in one piece take, unless there is only one."""
+_NO_GROUPS: Final[Mapping[bytes, Group]] = MappingProxyType({})
+"""Shared by the streams without groups, because an empty dict is a tenth of a short stream."""
 _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
@@ -382,7 +385,7 @@ class Stream:
         self._counts = bytearray(_COUNTS.size)
         self.deleted_id = ID_MIN
         """The highest ID removed by XDEL. Trimming does not affect it."""
-        self.groups: dict[bytes, Group] = {}
+        self.groups = _NO_GROUPS
         self._saved: _Saved | None = None
 
     def copy(self) -> Stream:
@@ -391,8 +394,14 @@ class Stream:
         stream.blocks = [(block.sealed() if isinstance(block, Block) else block).copy() for block in self.blocks]
         stream._counts = self._counts.copy()
         stream.deleted_id = self.deleted_id
-        stream.groups = {name: group.copy() for name, group in self.groups.items()}
+        stream.groups = {name: group.copy() for name, group in self.groups.items()} or _NO_GROUPS
         return stream
+
+    def editable_groups(self) -> dict[bytes, Group]:
+        """Return ``groups`` for adding or removing one."""
+        if not isinstance(self.groups, dict):
+            self.groups = {}
+        return self.groups
 
     def seal(self) -> None:
         """Give a new stream its compact form. The next append opens its last block again."""
@@ -503,7 +512,7 @@ class Stream:
         for _ in range(*_BLOCKS.unpack(count)):
             stream._load_block(islice(rest, 4))
         for name in rest:
-            stream.groups[name] = Group.unpack(next(rest, b""))
+            stream.editable_groups()[name] = Group.unpack(next(rest, b""))
         stream._load_counts(head)
         return stream
 
@@ -522,7 +531,7 @@ class Stream:
                 stream._load_block(parts[at : at + 4])
         while piece := (yield):
             (name,) = each_part(piece)
-            stream.groups[name] = yield from Group.join()
+            stream.editable_groups()[name] = yield from Group.join()
         stream._load_counts(head)
         return stream
 
@@ -559,7 +568,7 @@ class Stream:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
         earlier, count = self._saved, len(self.blocks)
         saved = self._saved = _Saved(count, {}, [])
-        log.append((Stream._undo, self, saved, earlier, self._counts[:], self.deleted_id, self.groups.copy()))
+        log.append((Stream._undo, self, saved, earlier, self._counts[:], self.deleted_id, {**self.groups}))
         if count:
             saved.log_block(count - 1, self.blocks[-1])
         for group in self.groups.values():

@@ -123,7 +123,7 @@ def xgroup_create(ctx: Context, argv: Argv) -> Reply:
         stream = create_stream(ctx, argv[2])
     if argv[3] in stream.groups:
         raise CommandError("Consumer Group name already exists", code="BUSYGROUP")
-    stream.groups[argv[3]] = Group(last_id, _entries_read(ctx, stream, read))
+    stream.editable_groups()[argv[3]] = Group(last_id, _entries_read(ctx, stream, read))
     ctx.db.touch(argv[2])
     return OK
 
@@ -163,7 +163,7 @@ def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
     script_cost=costs.fixed(800),
 )
 def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
-    gone = _stream_of(ctx, argv).groups.pop(argv[3], None)
+    gone = _stream_of(ctx, argv).editable_groups().pop(argv[3], None)
     if gone is not None:
         ctx.db.touch(argv[2])
     return int(gone is not None)

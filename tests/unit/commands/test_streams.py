@@ -92,7 +92,7 @@ def test_corrupt_stream_raises_only_expected_errors():
     stream = Stream()
     for number in range(1, 4):
         stream.append(id_of(number, 0), [b"f", b"v" * number])
-    stream.groups[b"g"] = group = Group(id_of(2, 0), 2)
+    stream.editable_groups()[b"g"] = group = Group(id_of(2, 0), 2)
     group.deliver(id_of(1, 0), group.consumer(b"c", 5), 5, 1)
     raw = stream.pack()
     for at in range(len(raw)):
