@@ -27,7 +27,7 @@ typedef struct {
     char *changed;       /* SLOTS bytes; NULL: only reads are allowed */
     PyObject *changed_keys;      /* list that collects the changed keys; NULL if not needed */
     PyObject *awaited;   /* dict of keys with blocked clients, whose writes fall back; NULL if none */
-    PyObject *expiring_hashes; /* dict of keys with field TTLs, whose commands all fall back; NULL if none */
+    PyObject *expiring_hashes; /* KeyTable of keys with field TTLs, whose commands all fall back; NULL if none */
     PyObject *filtered;  /* tuple of the key filter's prefixes, whose writes fall back; NULL if none */
     PyObject *savepoint; /* tuple of the open savepoint's parts (savepoints.h); NULL if none */
     int screens;         /* whether any of `base`, `awaited`, `expiring_hashes` and `filtered` is set */

@@ -29,7 +29,7 @@ int read_parts(Run *run, int proto, PyObject *const *parts)
     run->size_change = run->misses = 0;
     run->eventual = parts[PART_EVENTUAL] == Py_True;
     run->awaited = PyDict_CheckExact(parts[PART_AWAITED]) ? parts[PART_AWAITED] : NULL;
-    run->expiring_hashes = PyDict_CheckExact(hashes) && PyDict_GET_SIZE(hashes) ? hashes : NULL;
+    run->expiring_hashes = Py_IS_TYPE(hashes, &KeyTableType) && ((KeyTable *)hashes)->count ? hashes : NULL;
     run->filtered = PyTuple_CheckExact(parts[PART_FILTERED]) ? parts[PART_FILTERED] : NULL;
     run->screens = run->base || run->awaited || run->expiring_hashes || run->filtered;
     run->ledger = Py_IS_TYPE(parts[PART_LEDGER], &LedgerType) ? (Ledger *)parts[PART_LEDGER] : NULL;
@@ -42,15 +42,15 @@ int read_parts(Run *run, int proto, PyObject *const *parts)
     return !PyErr_Occurred();
 }
 
-/* Return 1 if a command names a key of the dict `keys`, 0 if not, and -1 on an exception. Multi-key commands check every
+/* Return 1 if a command names one of `keys`, 0 if not, and -1 on an exception. Multi-key commands check every
  * argument. */
 static int names_any(PyObject *keys, const Command *command, const Call *call)
 {
     int last = key_step(command) ? call->count - 1 : 1;
-    int found = PyDict_Contains(keys, call->key.name.object);
+    int found = PySequence_Contains(keys, call->key.name.object);
     for (int i = 2; !found && i <= last; i++) {
         PyObject *key = bytes_of(&call->argv[i]);
-        found = key ? PyDict_Contains(keys, key) : -1;
+        found = key ? PySequence_Contains(keys, key) : -1;
         Py_XDECREF(key);
     }
     return found;
@@ -384,7 +384,7 @@ PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
         PyObject *name = PyList_GET_ITEM(args[0], done);
         Key key;
         if (!is_string(name) || (run.awaited && PyDict_Contains(run.awaited, name)) ||
-            (run.expiring_hashes && PyDict_Contains(run.expiring_hashes, name)))
+            (run.expiring_hashes && PySequence_Contains(run.expiring_hashes, name)))
             break;
         if (done % WINDOW == 0)
             prefetch_victims(&run, args[0], done);

@@ -20,6 +20,8 @@ DEADLINE_MAX_MS: Final = (1 << 46) - 1
 """The latest field deadline that Redis accepts, in the year 4199."""
 _PACKED_MAX: Final = 512
 """The most deadlines that the C extension keeps without an index."""
+_SCANNED_MAX: Final = 16
+"""Among this many deadlines, the earliest is found too quickly to be worth the memory of an integer."""
 
 
 class _Deadlines(Mapping[bytes, int]):
@@ -120,9 +122,10 @@ class ExpiringHash(Journaled):
     @property
     def first_ms(self) -> int:
         """The earliest deadline."""
-        if not self._first_ms:
-            self._first_ms = int(self._order.at(0)[1])
-        return self._first_ms
+        first_ms = self._first_ms or int(self._order.at(0)[1])
+        if len(self._order) > _SCANNED_MAX:
+            self._first_ms = first_ms
+        return first_ms
 
     def count_expired(self, now_ms: int) -> int:
         """Return the number of fields that have expired by ``now_ms``."""

@@ -152,7 +152,7 @@ class SharingTables(Tables):
                 item[at] = content
         self._use_buckets(self._buckets)
         # Not saved, because the table that it sums up may have changed in place since.
-        self.field_expires_count = sum([count for _, count in self._expiring_hashes.values()])
+        self.field_expires_count = sum(map(int, self._expiring_hashes.values()))
         if self._base is not None:
             self._unshare_spilled(self._base)
         if (was_sharing or self._base is not None) and self.ledger is not None and self.ledger.spill_bytes_min:

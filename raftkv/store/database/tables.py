@@ -86,9 +86,9 @@ class Tables:
         self._changed_at: array[int] | None = None
         self._by_deadline = ExpiryIndex()
         """The deadlines of the keys in time order. :meth:`_set_deadline` keeps it in sync with the tables."""
-        self._expiring_hashes: dict[bytes, tuple[int, int]] = {}
-        """For each hash with field TTLs: its earliest deadline, and its number of deadlines. The fast path leaves
-        these keys alone.
+        self._expiring_hashes = KeyTable()
+        """For each hash with field TTLs: its earliest deadline, and its number of deadlines in decimal. The fast path
+        leaves these keys alone.
         """
         self._by_field_deadline = ExpiryIndex()
         """The same keys, by their earliest deadline. :meth:`index_fields` keeps both in sync."""
@@ -284,18 +284,23 @@ class Tables:
 
     def has_expired_fields(self, key: bytes) -> bool:
         """Return whether ``key`` holds a hash with expired fields that are not yet removed."""
-        return key in self._expiring_hashes and self._expiring_hashes[key][0] <= self._keyspace.now_ms
+        return 0 < (self._expiring_hashes.deadline(key) or 0) <= self._keyspace.now_ms
 
     def index_fields(self, key: bytes, value: Any) -> None:
         """Record the field deadlines of ``value``, if it has any, in place of those recorded for ``key``."""
-        if (old := self._expiring_hashes.pop(key, None)) is not None:
-            self._by_field_deadline.discard(old[0], key)
-            self.field_expires_count -= old[1]
+        hashes = self._expiring_hashes
+        if old_ms := hashes.deadline(key):
+            self._by_field_deadline.discard(old_ms, key)
+            self.field_expires_count -= int(hashes.get(key))
         if type(value) is ExpiringHash:
             self._keyspace.mark_used(EXPIRING_HASH)
-            self._expiring_hashes[key] = value.first_ms, len(value.deadlines)
-            self._by_field_deadline.add(value.first_ms, key)
-            self.field_expires_count += len(value.deadlines)
+            first_ms, count = value.first_ms, len(value.deadlines)
+            hashes.put(key, b"%d" % count)
+            hashes.set_deadline(key, first_ms)
+            self._by_field_deadline.add(first_ms, key)
+            self.field_expires_count += count
+        elif old_ms:
+            hashes.pop(key)
 
     # ---------------------------------------------------------------- labels of time series
     def index_labels(self, key: bytes, labels: Labels) -> None:
@@ -357,9 +362,7 @@ class Tables:
             count = min(len(index), left)
             index.truncate(len(index) - count)
             left -= count
-        while self._expiring_hashes and left:
-            self._expiring_hashes.popitem()
-            left -= 1
+        left -= self._expiring_hashes.release(left)
         if self.ledger is not None and sys.getrefcount(self.ledger) == _SOLE_REFERENCES:
             left -= self.ledger.release(left)
         buckets = self._buckets

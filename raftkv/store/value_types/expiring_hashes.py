@@ -26,7 +26,7 @@ _FIXED_BYTES: Final = 450
 """What having deadlines counts in replicated estimates."""
 _DEADLINE_BYTES: Final = 140
 """What one deadline counts in replicated estimates."""
-_LISTING_BYTES: Final = 250
+_LISTING_BYTES: Final = 160
 """The actual memory of the object, and of the key's place in the database's index of field deadlines."""
 _TIME: Final = struct.Struct("<q")
 _TIME_BYTES: Final = _TIME.size

@@ -238,7 +238,8 @@ def _packed(db):
 
 
 def _deadlines(db):
-    return [(key, db.expiries[key]) for key in db.soonest_keys(ALL)], db._expiring_hashes, db.field_expires_count
+    hashes = dict(db._expiring_hashes.items()), db._expiring_hashes.deadlines()
+    return [(key, db.expiries[key]) for key in db.soonest_keys(ALL)], hashes, db.field_expires_count
 
 
 # ------------------------------------------------------------------ the ways in which a request is refused

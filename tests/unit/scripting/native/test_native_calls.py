@@ -332,8 +332,8 @@ def test_a_script_cannot_catch_an_exception_of_a_command_in_c(pair: Pair) -> Non
 
     pair.fast.eval("redis.call('SET', 'allocates', 1)")
     pair.fast.python_commands.clear()
-    pair.fast.machine.keyspace[0]._expiring_hashes[FailsToCompare()] = 0, 0
+    pair.fast.machine.keyspace[0].awaited = {FailsToCompare(): None}
     with pytest.raises(ApplyFailedError, match="ZeroDivisionError"):
-        pair.fast.eval("pcall(redis.pcall, 'ZCARD', 'z') redis.call('SET', 'after', 1)")
+        pair.fast.eval("pcall(redis.pcall, 'ZADD', 'z', 1, 'm') redis.call('SET', 'after', 1)")
     assert pair.fast.python_commands == []
     assert pair.fast.eval("return redis.call('EXISTS', 'after')") == 0
