@@ -33,6 +33,7 @@
   :func:`unpack_container`, :class:`ContainerBuilder` and :func:`unpack_parts` are their inverses;
 * :func:`store_entries` and :func:`load_entries` do the same for a sealed block of a stream;
 * :func:`read_short_stream` checks and seals a packed stream of one block;
+* :func:`gather_tuples` rebuilds the entries of a cached index;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
@@ -107,6 +108,7 @@ try:
         encode_reply,
         expand_lzf,
         find_cold,
+        gather_tuples,
         has_prefix,
         holds_cold_values,
         interleave,
@@ -167,6 +169,7 @@ except ImportError:
     from raftkv.fast.containers.packing import ContainerBuilder, pack_container, split_container, unpack_container
     from raftkv.fast.containers.registers import count_registers, raise_registers
     from raftkv.fast.containers.sorted_rows import count_rows_below
+    from raftkv.fast.containers.tuples import gather_tuples
     from raftkv.fast.plain import (
         ClientSocket,
         apply_strings,
@@ -259,6 +262,7 @@ __all__ = [
     "encode_reply",
     "expand_lzf",
     "find_cold",
+    "gather_tuples",
     "has_prefix",
     "holds_cold_values",
     "interleave",

@@ -86,6 +86,7 @@ static PyMethodDef FUNCTIONS[] = {
     METHOD("sort_strings", sort_strings, METH_VARARGS),
     METHOD("count_registers", count_registers, METH_O),
     METHOD("count_rows_below", count_rows_below, METH_VARARGS),
+    METHOD("gather_tuples", gather_tuples, METH_VARARGS),
     METHOD("raise_registers", raise_registers, METH_FASTCALL),
     METHOD("release_json", release_json, METH_VARARGS),
     METHOD("bind_lua", bind_lua, METH_O),

@@ -12,6 +12,7 @@ from raftkv.fast.containers.packing import unpack_container as unpack_container
 from raftkv.fast.containers.registers import count_registers as count_registers
 from raftkv.fast.containers.registers import raise_registers as raise_registers
 from raftkv.fast.containers.sorted_rows import count_rows_below as count_rows_below
+from raftkv.fast.containers.tuples import gather_tuples as gather_tuples
 from raftkv.fast.plain import ClientSocket as ClientSocket
 from raftkv.fast.plain import apply_strings as apply_strings
 from raftkv.fast.plain import capture_strings as capture_strings

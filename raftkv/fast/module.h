@@ -18,6 +18,7 @@ FastFunction raise_registers;                             /* containers/register
 Function count_registers;                                 /* containers/registers.c */
 Function use_slabs;                                       /* containers/slabs.c */
 Function count_rows_below;                                /* containers/sorted_rows.c */
+Function gather_tuples;                                   /* containers/tuples.c */
 Function unpack_container;                                /* containers/unpacking.c */
 Function capture_strings, apply_strings;                  /* eventual.c */
 FastFunction find_cold;                                   /* find_cold.c */

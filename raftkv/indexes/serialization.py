@@ -11,12 +11,13 @@ import json
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from itertools import accumulate, chain, count, pairwise, repeat
+from itertools import accumulate, chain, count, repeat
 from operator import length_hint
 from typing import Any, Final, NamedTuple
 
 from msgspec import msgpack
 
+from raftkv.fast import gather_tuples
 from raftkv.geo.wkt import Figure
 from raftkv.indexes.collection import RANKS, Collection, SortedIndex
 from raftkv.indexes.definitions import JsonCollection
@@ -54,16 +55,8 @@ class _Shared:
     def positions(self) -> dict[Any, int]:
         return dict(zip(self.items, count()))
 
-    @cached_property
-    def _array(self) -> Any:
-        """NumPy looks objects up several times faster, because it creates no integers."""
-        import numpy as np
-
-        return np.fromiter(self.items, object, len(self.items))
-
-    def at(self, positions: list[int] | memoryview) -> list[Any]:
-        found: list[Any] = self._array.take(positions).tolist()
-        return found
+    def at(self, positions: list[int]) -> Iterator[Any]:
+        return map(self.items.__getitem__, positions)
 
 
 def dump(collection: Collection) -> Iterator[object]:
@@ -142,8 +135,7 @@ def _tuples(mapping: dict[bytes, tuple[Any, ...]], keys: _Shared, members: _Shar
             yield positions, [0, *accumulate(map(len, values))], flat.tobytes()
 
     def load_frame(positions: list[int], offsets: list[int], flat: bytes) -> None:
-        items = tuple(members.at(memoryview(flat).cast("I")))
-        mapping.update(zip(keys.at(positions), [items[start:end] for start, end in pairwise(offsets)], strict=True))
+        mapping.update(zip(keys.at(positions), gather_tuples(members.items, flat, offsets), strict=True))
 
     return _Section(frames(), load_frame)
 

@@ -1,7 +1,9 @@
-"""The inner loops of HyperLogLogs, streams and JSON documents give the same results in C and in Python."""
+"""The inner loops of HyperLogLogs, streams, indexes and JSON documents give the same results in C and in Python."""
 
 from __future__ import annotations
 
+import gc
+from array import array
 from random import Random
 from zlib import crc32
 
@@ -10,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.documents import text
-from raftkv.fast.containers import crc_index, hashes, json_trees, registers, sorted_rows, zsets
+from raftkv.fast.containers import crc_index, hashes, json_trees, registers, sorted_rows, tuples, zsets
 from raftkv.fast.containers.registers import REGISTERS
 from tests.unit.examples import examples
 
@@ -139,9 +141,24 @@ def test_a_failed_allocation_raises_memory_error(allocation_hooks):
     assert failures > 50
 
 
+@pytest.mark.parametrize("module", [compiled, tuples])
+def test_gathered_tuples_share_their_items(module):
+    items, positions = [b"one", b"two", []], array("I", [1, 0, 1, 2, 0]).tobytes()
+    found = module.gather_tuples(items, positions, [0, 3, 3, 5])
+    assert found == [(b"two", b"one", b"two"), (), ([], b"one")]
+    assert found[0][0] is items[1]
+    assert gc.is_tracked(found[2])
+    with pytest.raises(IndexError):
+        module.gather_tuples(items[:2], positions, [0, 1, 5])
+
+
 @pytest.mark.parametrize(
     "call",
     [
+        lambda: compiled.gather_tuples([1], bytes(7), [0, 2]),
+        lambda: compiled.gather_tuples([1], bytes(8), [0, 2, 1]),
+        lambda: compiled.gather_tuples([1], bytes(8), [-1, 1]),
+        lambda: compiled.gather_tuples([1], bytes(8), [0, None]),
         lambda: compiled.raise_registers(bytearray(3), b"", True),
         lambda: compiled.count_registers(bytes(REGISTERS)),
         lambda: compiled.count_rows_below(bytearray(8), 0, 2, b"abc"),
