@@ -7,6 +7,7 @@ one block of content. No decoder produces an unbounded piece from a small input.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final, Literal, Protocol
 
 import lz4.block
@@ -26,6 +27,10 @@ WINDOW_BYTES_MAX: Final = 128 << 20
 """The memory limit for zstd decompression, above what any compression level used here needs."""
 INPUT_BYTES: Final = 1024
 """The input size of one step of :meth:`ZstdDecoder.decode`, which limits the step's output to 32 MiB."""
+JOB_BYTES: Final = 1 << 20
+"""The content that zstd's thread takes at a time. Larger jobs compress a little better, but need more memory."""
+THREADED_LEVEL_MAX: Final = 3
+"""Higher levels leave little other work to overlap with, and need more history than a job has."""
 
 
 class DecompressionError(ValueError):
@@ -39,10 +44,10 @@ class Chunks(Protocol):
 
 
 class Encoder:
-    """Turns content into chunk bodies. ``level`` applies only to zstd."""
+    """Turns content into chunk bodies. ``level`` and ``threaded`` apply only to zstd."""
 
-    def __init__(self, codec: Codec, level: int) -> None:
-        self._stream = zstandard.ZstdCompressor(level=level).compressobj() if codec == "zstd" else None
+    def __init__(self, codec: Codec, level: int, *, threaded: bool = False) -> None:
+        self._stream = _zstd_stream(level, threaded=threaded) if codec == "zstd" else None
         self._cut_bytes = CHUNK_BYTES if codec == "zstd" else BLOCK_BYTES
         self._to_body: Callable[[bytearray], bytes] = _compress_block if codec == "lz4" else bytes
         self._buffer = bytearray()
@@ -122,6 +127,16 @@ class BlockDecoder:
 
 def new_decoder(codec: Codec) -> ZstdDecoder | BlockDecoder:
     return ZstdDecoder() if codec == "zstd" else BlockDecoder(compressed=codec == "lz4")
+
+
+def _zstd_stream(level: int, *, threaded: bool) -> zstandard.ZstdCompressionObj:
+    if threaded and level <= THREADED_LEVEL_MAX:
+        with suppress(zstandard.ZstdError):  # a process limit, or a zstd built without threads
+            parameters = zstandard.ZstdCompressionParameters.from_level(level, threads=1, job_size=JOB_BYTES)
+            stream = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+            if not stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK):  # starts the thread, and has nothing to return yet
+                return stream
+    return zstandard.ZstdCompressor(level=level).compressobj()
 
 
 def _compress_block(block: bytearray) -> bytes:

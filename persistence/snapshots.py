@@ -66,14 +66,16 @@ The newest files are kept, normally those of the last two repairs.
 
 
 class SnapshotWriter:
-    """Writes one snapshot. No threads and no locks: it may be used from a forked child."""
+    """Writes one snapshot. It shares no threads or locks, so it may be used from a forked child."""
 
-    def __init__(self, store: SnapshotStore, meta: SnapshotMeta, level: int, codec: Codec) -> None:
+    def __init__(
+        self, store: SnapshotStore, meta: SnapshotMeta, level: int, codec: Codec, *, threaded: bool = False
+    ) -> None:
         self._store = store
         self._meta = meta
         self._name = snapshot_name(meta.index, meta.term)
         self._path = join(store.directory, self._name + PART_SUFFIX)
-        self._encoder = Encoder(codec, level)
+        self._encoder = Encoder(codec, level, threaded=threaded)
         self._chunks = 0
         self._content_bytes = 0
         self._content_crc = 0
@@ -164,11 +166,16 @@ class SnapshotStore:
         # A process killed right after a rename may have left a snapshot whose name is visible but not yet durable.
         self.files.fsync_dir(directory)
 
-    def begin(self, meta: SnapshotMeta, level: int = 3, codec: Codec = "zstd") -> SnapshotWriter:
-        """Start a snapshot; ``level`` is zstd's (1 fast .. 19 small)."""
+    def begin(
+        self, meta: SnapshotMeta, level: int = 3, codec: Codec = "zstd", *, threaded: bool = False
+    ) -> SnapshotWriter:
+        """Start a snapshot; ``level`` is zstd's (1 fast .. 19 small).
+
+        With ``threaded``, zstd may compress on a thread of its own while the caller produces more content.
+        """
         if len(meta.extra) > EXTRA_BYTES_MAX:
             raise SnapshotError(f"the extra metadata has {len(meta.extra)} bytes; the limit is {EXTRA_BYTES_MAX}")
-        return SnapshotWriter(self, meta, level, codec)
+        return SnapshotWriter(self, meta, level, codec, threaded=threaded)
 
     def newest(self) -> SnapshotInfo | None:
         """Return the newest snapshot whose checksums match, or None. Skipped snapshots are recorded in ``damaged``.

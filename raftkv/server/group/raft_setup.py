@@ -26,7 +26,8 @@ from raftkv.server.disk import EXIT_DISK, RecoveredDisk, exit_at_once
 from raftkv.server.telemetry import logs
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
-from raftkv.util.setting_types import split_address
+from raftkv.util.setting_types import GIB, split_address
+from raftkv.util.system_memory import memory_available
 from raftkv.versions import INCARNATIONS, SNAPSHOT_CODECS
 
 
@@ -41,11 +42,12 @@ def make_replica(
 ) -> RaftNode:
     """Create the replica without starting it. ``boot_id`` is unique to each start of the process."""
     store, report = disk.store, logs.get_logger("raftkv.consensus")
+    threaded = memory_available() >= GIB  # the buffers of zstd's thread would take about 12 MiB from a small node
 
     def begin_snapshot(index: int, term: int, extra: bytes) -> SnapshotWriter:
         # Any member may be sent this file, and releases before cluster version 8 read only zstd.
         codec = settings.snapshot_compression if disk.machine.cluster_version in SNAPSHOT_CODECS else "zstd"
-        return store.begin(SnapshotMeta(index, term, extra), settings.snapshot_level, codec)
+        return store.begin(SnapshotMeta(index, term, extra), settings.snapshot_level, codec, threaded=threaded)
 
     writer = ForkedWriter(
         begin_snapshot,

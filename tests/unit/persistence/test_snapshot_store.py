@@ -7,8 +7,10 @@ import os
 import pathlib
 import random
 import types
+from contextlib import closing
 
 import pytest
+import zstandard
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -17,7 +19,7 @@ from persistence import snapshot_codecs
 from persistence.errors import CorruptSnapshotError, SnapshotError
 from persistence.files import OsFiles
 from persistence.snapshot_codecs import CHUNK_BYTES
-from persistence.snapshot_file import FOOTER, PREFIX
+from persistence.snapshot_file import FOOTER, PREFIX, ChunkReader
 from persistence.snapshots import SnapshotInfo, SnapshotMeta, SnapshotStore, snapshot_name
 from tests.unit.examples import examples
 
@@ -440,3 +442,29 @@ def test_the_store_works_on_the_real_file_system(tmp_path):
     assert content_of(store, save(store, 1, b"a" * 10)) == b"a" * 10
     with pytest.raises(ValueError, match="keep"):
         SnapshotStore(str(tmp_path / "s"), keep=0)
+
+
+@pytest.mark.parametrize("size", [0, 1, 3 * snapshot_codecs.JOB_BYTES + 1])
+@pytest.mark.parametrize(("level", "has_threads", "tried"), [(3, True, [1]), (3, False, [1, 0]), (4, True, [0])])
+def test_a_threaded_writer_gives_one_zstd_frame_with_or_without_a_thread(
+    tmp_path, monkeypatch, size, level, has_threads, tried
+):
+    def compressor(**options):
+        threads.append(getattr(options.get("compression_params"), "threads", 0))
+        if threads[-1] and not has_threads:
+            raise zstandard.ZstdError
+        return real(**options)
+
+    real, threads = zstandard.ZstdCompressor, []
+    monkeypatch.setattr(zstandard, "ZstdCompressor", compressor)
+    store, content = SnapshotStore(str(tmp_path)), noise(size).hex().encode()
+    writer = store.begin(SnapshotMeta(1, 1), level, threaded=True)
+    writer.write(content)
+    info, decoder = writer.commit(), snapshot_codecs.ZstdDecoder()
+    assert threads == tried
+    assert content_of(store, info) == content
+    with closing(store.open(info)) as file:
+        assert (
+            b"".join(piece for body in iter(ChunkReader(file).read, b"") for piece in decoder.decode(body)) == content
+        )
+    assert decoder.is_finished
