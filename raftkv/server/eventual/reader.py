@@ -14,7 +14,7 @@ from raftkv.machine.results import PerRequestResults, RowResults
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.client_state import Accounting, PendingRequest, complete_entry
 from raftkv.server.eventual.storage import report
-from raftkv.server.reads.long_reads import FIRST_RUN, NEVER_FORK, Finished, LongReads, Outcome, Suspended
+from raftkv.server.reads import FIRST_RUN, NEVER_FORK, Finished, LongReads, Outcome, Suspended
 
 
 class EventualReader:
