@@ -546,13 +546,14 @@ class CrdtList(ListValue, CrdtValue):
         head = self._index_of(max(filter(middle.__gt__, positions), default=b"") + b"\0")
         tail = size - self._index_of(min(filter(middle.__le__, positions), default=places[-1]))
         values = chain(self.slice(0, head), reversed(self.slice(size - tail, size)))
-        before = dict(zip(chain(islice(places, head), islice(reversed(places), tail)), values, strict=True))
+        pairs = zip(chain(islice(places, head), islice(reversed(places), tail)), values, strict=True)
+        before = {position: value for position, value in pairs}  # noqa: C416 -- dict() would hold the GIL
         self._indexed = after = before.copy()
         try:
             yield
         finally:
             self._indexed = None
-            if after != before:
+            if len(after) != len(before) or any(before.get(position) != after[position] for position in after):
                 self._replace_ends(head, tail, middle, after)
 
     def _replace_ends(self, head: int, tail: int, middle: bytes, values: dict[bytes, bytes]) -> None:

@@ -51,6 +51,9 @@ class Change(msgspec.Struct, array_like=True, gc=False):
     total.
     """
 
+    def __post_init__(self) -> None:
+        """Let the heartbeat thread take the GIL while a large operation is decoded, which any call into Python does."""
+
 
 class Part(msgspec.Struct, array_like=True, gc=False):
     """The changes that an operation makes to one data type at a key, such as the key's hash fields. ``kind`` identifies

@@ -10,6 +10,7 @@ import pytest
 
 from chaos.sim.variants.eventual import EventualSimulation
 from raftkv.eventual import contents
+from raftkv.eventual.operations import decode_operation
 from raftkv.eventual.stripes import stripe_of
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock, assert_digests_are_current
 
@@ -123,6 +124,13 @@ def test_a_large_change_at_both_ends_does_not_visit_the_middle_of_a_list():
         return calls(lambda: two.replicate_from(one))
 
     assert cost(20_000) < 1.2 * cost(2000)
+
+
+def test_decoding_a_large_operation_does_not_hold_the_gil():
+    node = Node(WallClock(), 0)
+    node.run(*PUSH)
+    (raw,) = node.raws
+    assert calls(lambda: decode_operation(raw)) > LONG
 
 
 def random_list_command(rng):
