@@ -118,7 +118,8 @@ class Accounting:
                 self.monitors.finished(client, request.commands, request.database)
         if micros >= self._slowlog.threshold_us >= 0:
             for client, request in islice(_by_client(requests), MAX_SLOWLOG_RECORDS):
-                self._log_slow(client, as_sent(unwrap_script(_peek(request, 1)[0]))[0], micros)
+                for argv in _peek(request, 1)[:1]:  # a transaction may have no data command
+                    self._log_slow(client, as_sent(unwrap_script(argv))[0], micros)
 
     def _log_slow(self, client: Client, argv: Argv, micros: int) -> None:
         console = client.name == CONSOLE_CLIENT_NAME

@@ -248,6 +248,14 @@ def test_clients_that_share_a_batch_with_long_eventual_reads_get_their_own_repli
     assert (counted(connections[0], "forked"), counted(connections[0], "blocking")) == (len(connections) // 2, 0)
 
 
+def test_a_slow_eventual_transaction_may_have_no_data_command(start):
+    db, *_ = start(Patch(), eventual="1")
+    db.request("CONFIG", "SET", "slowlog-log-slower-than", 0)
+    send(db, ("SELECT", 1), ("MULTI",), ("ECHO", "e"), ("EXEC",))
+    assert [db.read() for _ in range(4)][-1] == [b"e"]
+    assert 'raftkv_internal_errors_total{where="listener"} 0' in str(db.request("RAFT.METRICS"))
+
+
 def test_every_heavy_read_has_the_same_reply_from_a_child(start):
     nodes = start(Patch.of(fork_at_once))[0], start(Patch())[0]
     for data in DATA_SETS:
