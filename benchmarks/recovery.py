@@ -1,7 +1,8 @@
 """The time of a snapshot and of a restart, beside Redis 8.8: ``python -m benchmarks.compare --only recovery``.
 
 For each shape, one fresh node and one fresh Redis receive the same commands. Each then runs SAVE, is killed, and is timed
-from its launch until it answers DBSIZE. The start of an empty server is subtracted from that.
+from its launch until it answers DBSIZE. The start of an empty server is subtracted from that. It is timed anew for
+each shape, because it drifts by more than the smaller shapes take to load.
 """
 
 from __future__ import annotations
@@ -150,20 +151,21 @@ def best_times(server: _Server, pipelines: Sequence[tuple[int, bytes]], rounds: 
 def _compare(run: Run) -> None:
     tools.install_extra_peer("redis-server", "8.8")
     extent, servers = run.extent, [Node(run.directory), Redis(run.directory)]
-    empty_s = {server.name: best_times(server, [], extent.rounds).restart for server in servers}
-    for name, seconds in empty_s.items():
-        run.figures(f"recovery/{name} empty start s", [seconds])
+    empty_s: dict[str, list[float]] = {}
     ratios: dict[str, list[float]] = {}
     for shape in filter(extent.includes, SHAPES):
         count, command = SHAPES[shape]
         pipelines, times = encode_pipelines(count * extent.memory_keys // FULL.memory_keys, command), []
         for server in servers[:1] if shape == DOCUMENTS else servers:
-            best = best_times(server, pipelines, extent.rounds)
-            times.append(Times(best.snapshot, max(best.restart - empty_s[server.name], 0.0)))
+            empty, best = (best_times(server, data, extent.rounds) for data in ([], pipelines))
+            empty_s.setdefault(server.name, []).append(empty.restart)
+            times.append(Times(best.snapshot, max(best.restart - empty.restart, 0.0)))
             for step, seconds in times[-1]._asdict().items():
                 run.figures_of_keys(f"recovery/{server.name} {step} of {shape} s", [seconds])
         for step, ours, theirs in zip(Times._fields, *times, strict=True) if shape != DOCUMENTS else ():
             ratios.setdefault(step, []).append(max(ours, SHORTEST_S) / max(theirs, SHORTEST_S))
+    for name, starts in empty_s.items():
+        run.figures(f"recovery/{name} empty start s", starts)
     for step, found in ratios.items():
         run.figures_of_keys(f"recovery/{step} : Redis 8.8, geometric mean", [statistics.geometric_mean(found)])
         run.figures_of_keys(f"recovery/{step} : Redis 8.8, worst", [max(found)])
