@@ -12,11 +12,11 @@ _BULK: Final = tuple(b"$%d\r\n" % size for size in range(_CACHED))
 
 
 def encode_parts(
-    _shapes: tuple[type, ...], values: Iterable[Any], _proto: int, encode: Callable[[Any], bytes], /
+    shapes: tuple[type, ...], values: Iterable[Any], proto: int, encode: Callable[[Any], bytes], /
 ) -> list[bytes]:
     """Encode replies, and return the result as parts to be joined.
 
-    ``encode`` gets all but bulk strings. In C, it gets only what :func:`raftkv.fast.encode_reply` would decline.
+    ``encode`` gets all but bulk strings and lists. In C, it gets only what :func:`raftkv.fast.encode_reply` would decline.
     """
     joined: list[bytes] = []
     parts: list[bytes] = []
@@ -24,6 +24,8 @@ def encode_parts(
         if type(value) is bytes:
             size = len(value)
             parts += (_BULK[size] if size < _CACHED else b"$%d\r\n" % size, value, b"\r\n")
+        elif type(value) is list:  # one stack frame for each level of a deep document, instead of four
+            parts += (b"*%d\r\n" % len(value), *encode_parts(shapes, value, proto, encode))
         else:
             parts.append(encode(value))
         if len(parts) > 3 * CHUNK_SIZE:
