@@ -88,6 +88,7 @@ _RUN_BYTES: Final = 32 * 1024
 """The most that the blocks in one piece take, unless there is only one."""
 _NO_GROUPS: Final[Mapping[bytes, Group]] = MappingProxyType({})
 """Shared by the streams without groups, because an empty dict is a tenth of a short stream."""
+_EMPTY_DICT_BYTES: Final = 64
 _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
@@ -436,7 +437,8 @@ class Stream:
             if block.fields is not fields:  # neighbours may share them
                 size += times * (getsizeof(fields := block.fields) + weigh(fields))
             at += times
-        return _STREAM_BYTES + size + sum(map(Group.memory, self.groups.values()))
+        groups = sum(map(Group.memory, self.groups.values())) if self.groups else -_EMPTY_DICT_BYTES
+        return _STREAM_BYTES + size + groups
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
@@ -588,7 +590,7 @@ class Stream:
             self.blocks[slice(number, number) if type(old) is list else number] = old
             if sizes:
                 old.cut_back(*sizes)
-        self._saved, self._counts[:], self.deleted_id, self.groups = earlier, counts, deleted_id, groups
+        self._saved, self._counts[:], self.deleted_id, self.groups = earlier, counts, deleted_id, groups or _NO_GROUPS
 
     def _undo_appends(self, last: Block, end: bytes) -> None:
         """The step of ``save_stream_end`` in ``fast/streams.c``."""
