@@ -22,6 +22,7 @@ from typing import Final
 from raftkv.branches.table import headers_of
 from raftkv.commands.request_memory import beside_copies
 from raftkv.config import LEARNED_POLICY, TIER_POLICY, Settings
+from raftkv.fast import FORM
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group, jobs_group, reclaim_group
@@ -488,7 +489,8 @@ class MemoryBudget:
         """
         if in_flight_bytes and self._machine.keyspace.copy_meter is not None and self._may_expiry_fill_ram():
             return False
-        return not self.limit or 8 * in_flight_bytes < max(self.limit - self.used, self.limit // 16)
+        growth = 8 if FORM == "c" else 16  # small containers take twice the memory in Python
+        return not self.limit or growth * in_flight_bytes < max(self.limit - self.used, self.limit // 16)
 
     def _may_expiry_fill_ram(self) -> bool:
         """Return whether the branches that soon remove expired keys may copy more than the RAM holds."""
