@@ -259,7 +259,8 @@ class Replicas:
         else:
             self.follower = StateMachine(collect_replies=False)
             self.follower.load(snapshot)
-            self._start_tiered(EagerTier((0, 1 << 20)[source.index % 2], accounts=source.index % 5 > 0))
+            resident_bytes, page_bytes = (0, 1 << 20)[source.index % 2], (0, 1, 600)[source.index % 3]
+            self._start_tiered(EagerTier(resident_bytes, accounts=source.index % 5 > 0, page_bytes=page_bytes))
             self.tiered.load(snapshot)
         for machine in (self.follower, self.tiered):
             check_equal("snapshot round trip differs", state, state_of(machine))

@@ -194,7 +194,7 @@ class _Log:
 def _compare_with_one_shard(steps: Sequence[Step]) -> None:
     log, unmoved, machines = _Log(), StateMachine(), [StateMachine(), StateMachine()]
     for machine in machines:
-        machine.tier = EagerTier()
+        machine.tier = EagerTier(page_bytes=1)
     for number, machine in ((0, unmoved), *enumerate(machines)):
         log.apply(machine, _DEFINITIONS)
         log.apply(machine, orders.order_group(orders.Enlist(number, _DIRECTORY)))

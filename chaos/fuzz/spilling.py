@@ -10,8 +10,9 @@ from chaos.fuzz.checks import CheckError, check_equal
 from chaos.tier import MemoryEngine
 from raftkv.fast import KeyTable
 from raftkv.machine.machine import StateMachine
-from raftkv.store.cold import CHECKSUM_BYTES, ColdStore, Placement, is_cold
+from raftkv.store.cold import CHECKSUM_BYTES, ColdStore, Placement, is_cold, paged_bytes
 from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.pages import PAGE_BYTES
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 
 _ALL: Final = 1 << 30
@@ -41,11 +42,14 @@ class EagerTier:
     at most about ``resident_bytes`` in memory.
 
     With ``accounts``, memory is accounted for as in a server, and a value that was only read returns to its old record.
+    With ``page_bytes``, collections that can have pages get some of that size, instead of being spilled whole.
     """
 
-    def __init__(self, resident_bytes: int = 0, *, accounts: bool = False) -> None:
+    def __init__(self, resident_bytes: int = 0, *, accounts: bool = False, page_bytes: int = 0) -> None:
         self.engine = _RecordingEngine()
         self.store = ColdStore(self.engine)
+        self._pages = page_bytes > 0
+        self.store.pager.page_bytes = page_bytes or PAGE_BYTES
         self._resident_bytes = resident_bytes
         self._usage = KeyspaceUsage(Random(0), _index_all_sizes) if accounts else None  # noqa: S311 -- seeded on purpose
         self._expected: set[int] = set()
@@ -68,11 +72,16 @@ class EagerTier:
         """
         if self._usage is not None:
             reads = self.store.reads
-            self._usage.refresh(keyspace.databases, keyspace.now_ms, spills=True)
+            self._usage.refresh(keyspace.databases, keyspace.now_ms, spills=True, pages=True)
             check_equal("memory accounting reads cold values", reads, self.store.reads)
         databases = [database for database in keyspace.databases if database.size or database.family]
         for database in databases:
-            database.spill(self.store, [key for bucket in self._buckets(database) for key in bucket])
+            keys = [key for bucket in self._buckets(database) for key in bucket]
+            for key in keys if self._pages and database.may_page else ():
+                if not is_cold(database.stored(key)):
+                    database.page_out(self.store, key, _ALL)
+            database.spill(self.store, [key for key in keys if not paged_bytes(database.stored(key))])
+        self.store.pager.flush()
         items: dict[int, tuple[bytes, int]] = {}
         for database in databases:
             # A branch also keeps the values that it began with, and accounts only for those that it does not share.
@@ -87,10 +96,13 @@ class EagerTier:
             raise CheckError("a record was deleted while its key was cold", repr(self._keys[min(lost)]))
         if keyspace.savepoint is not None:  # it holds the stubs of the keys that have changed
             return
-        if leaked := self.engine.records.keys() - self._keys.keys():
-            raise CheckError("a record outlives its key", repr(self.engine.records[min(leaked)][:100]))
+        pages = self.store.pager.stubs
+        if len(others := self.engine.records.keys() - self._keys.keys()) > pages:
+            raise CheckError("a record outlives its key", repr(self.engine.records[min(others)][:100]))
+        if pages and not any(database.family_paged(slot) for database in databases for slot in self._slots):
+            raise CheckError("a page outlives its collection")
         stored_bytes = self.store.size + CHECKSUM_BYTES * sum(kind != 0 for _, kind in items.values())
-        if (self.store.count, stored_bytes) != (len(self._keys), sum(map(len, self.engine.records.values()))):
+        if (self.store.count - pages, stored_bytes) != (len(self._keys), sum(map(len, self.engine.records.values()))):
             raise CheckError("the totals of cold values are wrong")
 
     def _buckets(self, database: Database) -> list[KeyTable]:

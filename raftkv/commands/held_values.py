@@ -25,6 +25,8 @@ _PINNED_BYTES_MIN: Final = 1024 * 1024
 """What one entry may pin however little memory is free, so that a short script is not refused. It affects how the
 log replays.
 """
+_REPLY_COPIES: Final = 3
+"""The elements, the encoded reply and the client's buffer. Likewise."""
 _INDEX_FACTOR: Final = 3
 """The memory of an index for each byte of a document: typical for text, and generous for vectors. Likewise."""
 _INDEX_REFUSAL: Final = (
@@ -40,6 +42,17 @@ def held_bytes_max(ctx: Context) -> int:
     """Return the limit, or 0 if there is none."""
     limits = ctx.keyspace.job_limits
     return 0 if limits is None else limits.command_bytes_max
+
+
+def may_be_paged(ctx: Context) -> bool:
+    """Return whether a collection may be larger than memory, so that the contents of the elements read must be counted."""
+    limits = ctx.keyspace.job_limits
+    return limits is not None and limits.command_bytes_max > 0 and limits.request_bytes_max > 0
+
+
+def reply_bytes(size: int) -> int:
+    """Return the memory for elements of this size that are read from pages. The fast path may run a short reply."""
+    return _REPLY_COPIES * size if size > FAST_REPLY_BYTES_MAX else 0
 
 
 @versioned

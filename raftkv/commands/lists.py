@@ -13,6 +13,7 @@ from typing import Any, Final
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
+from raftkv.commands.held_values import may_be_paged, reply_bytes
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX, elements_max
@@ -20,6 +21,7 @@ from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.fast import ListValue
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+from raftkv.store.paged_list import bytes_between
 
 NEGATIVE_COUNT: Final = "value is out of range, must be positive"
 _SINGLE_DELETIONS_MAX: Final = 64
@@ -145,8 +147,10 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
 
 def _take(ctx: Context, items: ListValue, count: int, *, left: bool) -> list[bytes]:
     """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
-    ctx.take_elements(count := min(count, len(items)), of=(items,))
-    length = len(items)
+    count = min(count, length := len(items))
+    require_range(ctx, items, *((0, count) if left else (length - count, length)))
+    if ctx.memory is not None:
+        ctx.memory.hold(count * ELEMENT_BYTES)
     if left:
         taken = items.slice(0, count)
         items.trim(count, length)
@@ -231,8 +235,19 @@ def lrange(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return []
     start, end = _bounds(start, stop, len(items))
-    ctx.require_elements(end - start, of=(items,))
+    require_range(ctx, items, start, end)
     return items.slice(start, end)
+
+
+def require_range(ctx: Context, items: ListValue, start: int, stop: int, each: int = ELEMENT_BYTES) -> None:
+    """Call this before a command takes a range of a list into memory. Raises LimitError."""
+    if stop - start > 1 and may_be_paged(ctx):
+        ctx.require_elements(stop - start, each)
+        if size := reply_bytes(bytes_between(items, start, stop)):
+            ctx.require_memory(size + (stop - start) * each)
+            ctx.expect(size // 8)
+    else:
+        ctx.require_elements(stop - start, each, of=(items,))
 
 
 def _bounds(start: int, stop: int, length: int) -> tuple[int, int]:
@@ -415,7 +430,9 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
-    ctx.take_elements(length if len(offsets) > _SINGLE_DELETIONS_MAX else len(offsets), of=(items,))
+    ctx.take_elements(
+        length if len(offsets) > _SINGLE_DELETIONS_MAX else len(offsets), of=() if may_be_paged(ctx) else (items,)
+    )
     items.delete_at(offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
     ctx.db.touch_or_drop(argv[1], items)
     return len(offsets)
@@ -501,6 +518,9 @@ def move(ctx: Context, source: bytes, target: bytes, *, from_left: bool, to_left
     if items is None:
         return None
     target_items: ListValue | None = db.typed(target, ListValue)
+    if may_be_paged(ctx):  # the element may come from disk, and stay in memory
+        ctx.hold_memory(size := len(items[0 if from_left else -1]))
+        ctx.keyspace.loads.total_bytes += size
     item = items.popleft() if from_left else items.pop()
     if target_items is None:
         db.set(target, ListValue((item,)))

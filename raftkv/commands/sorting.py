@@ -17,6 +17,7 @@ from typing import Any, Final
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.held_values import held_bytes_max
+from raftkv.commands.lists import require_range
 from raftkv.commands.registry import Argv, Command, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.slots import check_pattern, leaves_slot
@@ -217,17 +218,23 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     """Return the elements that LIMIT selects, in sorted order. ``orders_sets`` sorts a set even under BY nosort."""
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
+    span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
+    if options.unsorted and kind == "list":
+        require_range(ctx, value, *span)
+        elements: list[bytes] = value.slice(*span) if start < stop else []
+        return elements[::-1] if options.descending else elements
     if options.unsorted:
         ctx.require_elements(stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES, of=(value,))
         if kind == "zset":
-            span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
             members: list[bytes] = value.members(*span)
             return members[::-1] if options.descending else members
-        if kind == "list" or not orders_sets:
-            backwards = options.descending and kind == "list"
-            return list(islice(reversed(value) if backwards else iter(value), start, stop))
+        if not orders_sets:
+            return list(islice(value, start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
-    ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES, of=(value,))
+    if kind == "list":
+        require_range(ctx, value, 0, len(value), PAIR_BYTES + ELEMENT_BYTES)
+    else:
+        ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES, of=(value,))
     keys = None if by is None else map(_lookup(ctx, by, value), value)
     ordered = sort_strings(value, stop, keys, None if alpha else _number, options.descending)
     del ordered[:start]

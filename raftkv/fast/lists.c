@@ -1,4 +1,5 @@
 /* Commands on lists; see handlers.h. */
+#include "attributes.h"
 #include "containers/containers.h"
 #include "handlers.h"
 
@@ -10,18 +11,50 @@ static inline Outcome list_at(const Run *run, const Call *call, List **list)
     return outcome;
 }
 
+static PyObject *paged_type;
+
+static int is_paged_list(PyObject *value)
+{
+    if (!paged_type) { /* imported lazily, because raftkv.store imports this module */
+        PyObject *module = PyImport_ImportModule("raftkv.store.paged_list");
+        paged_type = module ? PyObject_GetAttrString(module, "PagedList") : NULL;
+        Py_XDECREF(module);
+    }
+    return paged_type && is_type(value, paged_type);
+}
+
+/* Get the part of a PagedList that holds one end, and the number of all other elements. Any other value gives FALLBACK. */
+static Outcome paged_end(const Run *run, const Call *call, int left, int pops, List **end, long long *others)
+{
+    static Attribute ends[] = {{.name = "tail"}, {.name = "head"}}, paged_length = {.name = "paged_length"};
+    PyObject *value, **near, **far, **length;
+    const Record *record;
+    if (peek(run, &call->key, &record) != DONE || !record || !(value = record_object(record)) || !is_paged_list(value) ||
+        !(near = attribute_in(value, &ends[left])) || !(far = attribute_in(value, &ends[!left])) || !(length = attribute_in(value, &paged_length)) ||
+        !is_type(*near, &ListValueType) || !is_type(*far, &ListValueType) || (*others = PyLong_AsLongLong(*length)) < 0)
+        return PyErr_Occurred() ? FAILED : FALLBACK;
+    *end = (List *)*near;
+    if (pops && !*others && !(*end)->count)
+        *end = (List *)*far;
+    else
+        *others += ((List *)*far)->count;
+    return DONE;
+}
+
 static Outcome push(Run *run, const Call *call, int left)
 {
     PyObject *value;
-    List *list;
+    long long others = 0;
     Outcome outcome = lookup_or_create(run, call, &ListValueType, &value);
+    List *list = (List *)value;
+    if (outcome == FALLBACK)
+        outcome = paged_end(run, call, left, 0, &list, &others);
     if (outcome != DONE)
         return outcome;
-    list = (List *)value;
     for (int i = 2; i < call->count && outcome == DONE; i++)
         outcome = list_insert(list, left ? 0 : list->count, element_of_arg(&call->argv[i])) ? DONE : FAILED;
     note_container_changed(run, call);
-    return outcome == DONE ? reply_number(run, list->count) : outcome;
+    return outcome == DONE ? reply_number(run, list->count + others) : outcome;
 }
 
 Outcome lpush(Run *run, const Call *call) { return push(run, call, 1); }
@@ -32,7 +65,10 @@ static Outcome take(Run *run, const Call *call, int left)
 {
     List *list;
     Spot spot;
+    long long others = 0;
     Outcome outcome = list_at(run, call, &list);
+    if (outcome == FALLBACK)
+        outcome = paged_end(run, call, left, 1, &list, &others);
     if (outcome != DONE || !list)
         return outcome == DONE ? reply_nil(run) : outcome;
     if (!list->count)
@@ -42,7 +78,7 @@ static Outcome take(Run *run, const Call *call, int left)
     if (!put_bulk_element(&run->replies, spot_element(&spot)))
         return FALLBACK;
     list_remove(list, spot);
-    return after_removal(run, call, list->count);
+    return after_removal(run, call, list->count + others);
 }
 
 Outcome lpop(Run *run, const Call *call) { return take(run, call, 1); }

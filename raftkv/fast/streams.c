@@ -249,6 +249,15 @@ static long long entries_in(PyObject *found)
     return PyTuple_Check(found) && PyTuple_GET_SIZE(found) == SEALED_PARTS ? PyLong_AsLongLong(PyTuple_GET_ITEM(found, 2)) : -1;
 }
 
+/* Return whether trim() would reach blocks that are on disk, in a stream of this length. */
+static int trims_pages(PyObject *blocks, long long length, long long most)
+{
+    long long left = length, live = 0;
+    for (Py_ssize_t at = 0; live >= 0 && at < PyList_GET_SIZE(blocks) && left > most && length - left <= TRIM_AT_ONCE; at++)
+        left -= live = entries_in(PyList_GET_ITEM(blocks, at));
+    return live < 0;
+}
+
 /* Remove whole blocks from the front as long as at least `most` entries remain. */
 static Outcome trim(PyObject *blocks, char *numbers, long long most)
 {
@@ -334,6 +343,8 @@ static Outcome lookup_stream(const Run *run, const Call *call, long long most, c
     if (!has_blocks(counts, *blocks))
         return FALLBACK;
     *numbers = PyByteArray_AS_STRING(counts);
+    if (most >= 0 && trims_pages(*blocks, (long long)read64(*numbers + ID_BYTES) + 1, most))
+        return FALLBACK;
     return must_log_trim(run, stream, *blocks, *numbers, most) ? FALLBACK : DONE;
 }
 

@@ -7,6 +7,8 @@ history itself. All changes are worked out before the first is made, so an error
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import starmap, zip_longest
+from operator import eq
 from typing import Any, Final
 
 from raftkv.commands import costs
@@ -52,12 +54,13 @@ def _is_current(db: Database, write: KeyWrite) -> bool:
     if db.expire_at(write.key) != write.expire_at_ms:
         return False
     current = db.without_expired_fields(db.peek(write.key))
-    return type(current) is type(write.value) and len(current) == len(write.value) and _same(current, write.value)
+    is_alike = value_type_of(current) is value_type_of(write.value) and len(current) == len(write.value)
+    return is_alike and _same(current, write.value)
 
 
 def _same(one: Any, other: Any) -> bool:
     digest_parts = value_type_of(one).digest_parts
-    return [*digest_parts(one)] == [*digest_parts(other)]
+    return all(starmap(eq, zip_longest(digest_parts(one), digest_parts(other))))
 
 
 def _plan(ctx: Context, rule: Rule, point: Point, keys: Iterable[bytes]) -> list[KeyWrite]:

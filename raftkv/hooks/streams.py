@@ -34,11 +34,11 @@ class Arrivals:
 
     def as_commands(self, key: bytes, old: Stream, new: Stream) -> Iterator[Argv]:
         """Yield an XADD for each entry of ``new`` that ``old`` never had. Then raise CommandError if any may be left."""
-        unchanged, doubtful = {block.first: block for block in old.blocks}, []
+        doubtful = []
         removed_up_to = max(old.first_entry_id, old.deleted_id) if old else old.last_id
         has_removed = old.added > len(old)
-        for stored in new.blocks:
-            before = unchanged.get(stored.first)
+        for stored in new.each_block():
+            before = old.block_with_first(stored.first)
             if stored == before:
                 continue
             block = stored.opened()

@@ -65,7 +65,7 @@ class TemporaryTier:
             limit := self._limit(memory_settings)
         ):  # until then, keys need not be measured
             # Stubs do not count, or many keys would leave no room for the values that are in use.
-            self._spiller.trim(keyspace, limit + self._store.key_bytes)
+            self._spiller.trim(keyspace, limit + self._store.memory)
 
     def _limit(self, memory_settings: Mapping[bytes, bytes]) -> int:
         if self._resident_bytes is not None:

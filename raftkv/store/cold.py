@@ -24,7 +24,7 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftkv.errors import ColdReadError
 from raftkv.fast import ColdTotals, ColdValue
-from raftkv.store.pieces import hash_generated
+from raftkv.store.pages import Pager
 from raftkv.store.value_types.registry import BY_CLASS, BY_NUMBER, value_type_of
 
 T = TypeVar("T")
@@ -73,13 +73,19 @@ def is_cold(value: object) -> bool:
     return type(value) is ColdValue
 
 
+def paged_bytes(value: Any) -> int:
+    """Return the size of the pages of any value or stub (:mod:`raftkv.store.pages`)."""
+    value_type = BY_CLASS.get(type(value))
+    return 0 if value_type is None else value_type.paged_bytes(value)
+
+
 def value_digest(value: Any) -> int:
     """Return a 64-bit digest that is the same for equal values, and for a value and its stub."""
     if type(value) is bytes:
         return xxh3_64_intdigest(value)
     if type(value) is ColdValue:
         return value.digest
-    return int.from_bytes(hash_generated(value_type_of(value).digest_parts, value)[:8], "little")
+    return int.from_bytes(value_type_of(value).digest(value)[:8], "little")
 
 
 def matches(stub: ColdValue, value: Any) -> bool:
@@ -141,8 +147,45 @@ class ColdStore(ColdTotals):
         """The number of records read and written."""
         self.loads_begun = self.loads_ended = 0
         """The calls of :meth:`load`, which make their caller wait for the disk."""
+        self.pager = Pager(self)
         self._ids = count(1)
         self._garbage = array("Q")
+
+    @property
+    def memory(self) -> int:
+        """The memory that the ledgers of the databases do not count: the names of cold keys, and pages."""
+        return self.key_bytes + self.pager.memory
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.count or self.pager.count)
+
+    @property
+    def record_bytes_max(self) -> int:
+        return spill_bytes_max(0, self)
+
+    def write_records(self, records: Sequence[bytes]) -> list[ColdValue]:
+        """Like :meth:`write`, for byte strings that belong to no key."""
+        return self.write([Packed(b"", 0, record, len(record), value_digest(record)) for record in records])
+
+    def read_in_turn(self, records: Iterable[bytes | ColdValue]) -> Iterator[bytes]:
+        """Yield byte strings, of which those from :meth:`write_records` are read in batches."""
+        return (record for _, record in read_through(enumerate(records)))
+
+    def try_writing(self, write: Callable[[], object]) -> None:
+        """Call ``write`` for a command that needs room, and wait for an engine that is behind. If it fails, the data stays
+        in memory, and the tier meets and reports the error when it next spills.
+        """
+        while True:
+            try:
+                write()
+            except BlockingIOError:
+                if self.wait is not None:
+                    self.wait()
+                    continue
+            except OSError:
+                pass
+            return
 
     def write(self, values: Sequence[Packed]) -> list[ColdValue]:
         """Store the values and return their stubs. Raises the engine's OSError, with nothing stored."""

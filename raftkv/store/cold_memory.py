@@ -7,6 +7,7 @@ from typing import Final
 
 from raftkv.fast import FORM, ColdValue
 from raftkv.fast.plain_accounting import GRAIN, POOLED_MAX
+from raftkv.store.pages import Pageable
 from raftkv.store.value_types.base import ContainerType
 from raftkv.store.value_types.lists import LIST
 from raftkv.store.value_types.registry import value_type_of
@@ -28,6 +29,12 @@ def loaded_bytes(stub: ColdValue) -> int:
         size = getsizeof(b"") + stub.size
         return (size + 8 * (size > POOLED_MAX) + GRAIN - 1) & -GRAIN
     return stub.size * DOCUMENT_FACTOR if value_type_of(stub).is_scalar else stub.size + ELEMENT_BYTES * len(stub)
+
+
+def loaded_page_bytes(value: Pageable) -> int:
+    """Return roughly the most memory that the pages of a collection would use once loaded."""
+    objects = value.paged_length if FORM != "c" and value_type_of(value) is LIST else 0
+    return value.paged_bytes * 5 // 4 + _INDEXED_BYTES * objects
 
 
 def resident_bytes(stub: ColdValue) -> int:

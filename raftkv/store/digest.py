@@ -33,7 +33,6 @@ from raftkv.store.cold import read_through, value_digest
 from raftkv.store.extensions import copied_databases, extensions_of
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.parts import hash_parts, little_endian
-from raftkv.store.pieces import hash_generated
 from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import LONG_STRING_NUMBER, value_type_of
@@ -52,7 +51,7 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (LONG_STRING_NUMBER, xxh3_128_digest(value))
     kind = value_type_of(value)
-    return kind.number, hash_generated(kind.digest_parts, value)
+    return kind.number, kind.digest(value)
 
 
 # ------------------------------------------------------------------ one slot

@@ -174,7 +174,8 @@ def _key_bodies(index: int, tables: Tables, large_bytes: float) -> Iterator[byte
             cold.append((key, value))
             return COLD_TYPE, b""
         kind = value_type_of(value)
-        return None if kind.is_large(value, large_bytes) else (kind.number, kind.pack(value))
+        is_large = (large_bytes < math.inf and kind.paged_bytes(value)) or kind.is_large(value, large_bytes)
+        return None if is_large else (kind.number, kind.pack(value))
 
     for item in key_frames(PREFIX.pack(b"K", index), tables, large_bytes, pack):
         if isinstance(item, bytes):
@@ -182,6 +183,8 @@ def _key_bodies(index: int, tables: Tables, large_bytes: float) -> Iterator[byte
         else:
             key, value = item
             kind = value_type_of(value)
+            if kind.paged_bytes(value):
+                yield VALUES.pack(b"V", index, 0)
             yield LARGE.pack(b"L", index, kind.number) + key
             yield from map(b"M".__add__, kind.split(value))
     yield from _cold_bodies(index, cold)

@@ -31,6 +31,7 @@ The version is the lowest one that can hold every value type the keyspace has ev
 that older releases can read the dumps of clusters that use no newer type.
 
 A large value takes its place in the order of keys between two ``K`` frames, so that neither side holds it twice.
+If it had pages on disk, an empty ``V`` frame precedes it, which tells a node without tiering that the data may not fit.
 
 A dump with cold values (:mod:`raftkv.store.cold`) has at least version 4. A cold value keeps its key's place in a ``K``
 frame, with type 5 and no content. The values follow in the order of their records, which is their order on disk. In

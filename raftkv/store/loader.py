@@ -15,7 +15,16 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.indexes.collection import Build
 from raftkv.indexes.definitions import Definition
 from raftkv.indexes.search_definition import SearchDefinition
-from raftkv.store.cold import RECORD_BYTES_MAX, SPILL_BYTES_MIN, Packed, Placement, pack, spill_bytes_max
+from raftkv.store.cold import (
+    RECORD_BYTES_MAX,
+    SPILL_BYTES_MIN,
+    Packed,
+    Placement,
+    can_spill,
+    pack,
+    paged_bytes,
+    spill_bytes_max,
+)
 from raftkv.store.deltas import Layout, assemble
 from raftkv.store.dump_format import (
     COLD_TYPE,
@@ -36,8 +45,9 @@ from raftkv.store.extensions import EXTENSION_TYPES, copied_databases, extension
 from raftkv.store.index_builds import add_index, all_indexes, finish_builds, is_pending
 from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
+from raftkv.store.pages import Pager
 from raftkv.store.parts import corrupt_snapshot, split_by_lengths, unpack_parts
-from raftkv.store.pieces import Joining
+from raftkv.store.pieces import LARGE_BYTES, Joining
 from raftkv.store.timeseries.series import packed_labels
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import BY_NUMBER, newest_snapshot_version
@@ -86,7 +96,7 @@ class IncrementalLoader:
     @property
     def waits_for_disk(self) -> bool:
         """Whether the last :meth:`offer` stopped because the disk tier is behind."""
-        return bool(self._loader.unwritten)
+        return self._loader.has_unwritten
 
     def feed(self, chunk: bytes) -> None:
         """Consume the next bytes of the stream, split at any point, and load every frame that they complete.
@@ -110,7 +120,7 @@ class IncrementalLoader:
 
     def _load(self, *, is_serving: bool) -> bool:
         loader = self._loader
-        if len(self._buffer) < FRAME.size and not loader.unwritten:
+        if len(self._buffer) < FRAME.size and not loader.has_unwritten:
             return True
         with without_gc():  # scanning the loaded objects would double the time
             try:
@@ -279,7 +289,9 @@ class _FrameLoader:
 
     def _begin_large(self, body: bytes, *, is_serving: bool) -> None:
         _, index, kind = LARGE.unpack_from(body)
-        joining = BY_NUMBER[kind].join() if is_serving else BY_NUMBER[kind].join_blocking()
+        value_type = BY_NUMBER[kind]
+        joining = None if self._placement is None else value_type.join_paged(self._pager_if_full)
+        joining = joining or (value_type.join() if is_serving else value_type.join_blocking())
         self._large = _Large(index, kind, body[LARGE.size :], self.data_bytes, joining)
         next(self._large.joining)
 
@@ -287,17 +299,26 @@ class _FrameLoader:
         if (large := self._large) is None or body[:1] != b"M":
             raise corrupt_snapshot("frames are out of order")
         self.data_bytes += len(body)
+        self._resident_bytes += len(body)
         try:
             large.joining.send(body[1:])
         except StopIteration as done:
             self._large, size = None, self.data_bytes - large.start
-            self._resident_bytes += size
             self._targets[large.database].restore(large.key, done.value)
             self._index_and_spill(large.database, bytes([large.kind]), [large.key], [size])
 
     @property
     def _is_full(self) -> bool:
         return self._placement is not None and self._resident_bytes > self._placement.resident_bytes
+
+    def _pager_if_full(self, coming_bytes: int) -> Pager | None:
+        assert self._placement is not None
+        is_full = self._resident_bytes + coming_bytes > self._placement.resident_bytes
+        return self._placement.store.pager if is_full else None
+
+    @property
+    def has_unwritten(self) -> bool:
+        return bool(self.unwritten) or (self._placement is not None and self._placement.store.pager.is_due)
 
     def _index_and_spill(self, index: int, kinds: bytes, keys: list[bytes], sizes: Sequence[int]) -> None:
         database = self._targets[index]
@@ -309,7 +330,12 @@ class _FrameLoader:
             database.index_labels(key, series.settings.labels)
         self._index_documents(index, keys, database.raw)
         if self._placement is not None and self._is_full:
-            rows = zip(keys, sizes, strict=True)
+            store, rows = self._placement.store, []
+            for key, size in zip(keys, sizes, strict=True):
+                if size >= SPILL_BYTES_MIN and not can_spill(key, database.stored(key)):
+                    database.page_out(store, key, LARGE_BYTES)
+                if size >= SPILL_BYTES_MIN and not paged_bytes(database.stored(key)):
+                    rows.append((key, size))
             packed = [pack(key, database.stored(key)) for key, size in rows if self._spills(size, self._placement)]
             self.unwritten, self._unwritten_database = list(filter(None, packed)), index
 
@@ -319,7 +345,7 @@ class _FrameLoader:
         if size > (spill_bytes_max(0, placement.store) if has_room else RECORD_BYTES_MAX):
             self._pinned_bytes += size
             return False
-        return size >= SPILL_BYTES_MIN
+        return True
 
     def _values(self, body: bytes) -> None:
         _, index, count = VALUES.unpack_from(body)
@@ -371,11 +397,12 @@ class _FrameLoader:
         behind. If it is full, raise OSError with ``needs_disk``, and else keep the values in memory.
         """
         values = self.unwritten
-        if not values or self._placement is None:
+        if not self.has_unwritten or self._placement is None:
             return True
         stored: list[Any]
         try:
-            stored = self._placement.store.write(values)
+            self._placement.store.pager.flush()
+            stored = self._placement.store.write(values) if values else []
         except BlockingIOError:
             return False
         except OSError as error:
@@ -385,9 +412,8 @@ class _FrameLoader:
             if needs_disk:
                 raise
             stored = [BY_NUMBER[value.kind].unpack(value.record) for value in values]
-        database = self._targets[self._unwritten_database]
         for value, item in zip(values, stored, strict=True):
-            database.restore(value.key, item)
+            self._targets[self._unwritten_database].restore(value.key, item)
         self.unwritten = []
         return True
 

@@ -19,6 +19,7 @@ from sys import getsizeof
 from typing import Any, Final
 
 from raftkv.fast import ColdValue
+from raftkv.store.cold import paged_bytes
 from raftkv.store.database.sharing import SharingTables, items_beyond
 from raftkv.store.memory import DEADLINE_BYTES
 from raftkv.store.slots import SLOTS
@@ -88,5 +89,5 @@ def _measure(database: SharingTables, items: list[tuple[bytes, Any]]) -> int:
     size = 0
     for key, value in items:
         with suppress(Exception):  # a value corrupted by a bug must not stop apply
-            size += database.weigh(key, value, _SAMPLES)
+            size += database.weigh(key, value, _SAMPLES) - paged_bytes(value)
     return size

@@ -2,24 +2,29 @@
 
 Values that were used only once or twice age faster, which raises the hit rate under skewed loads and resists scans.
 Only the values that the ledger lists as spillable are sampled, so the cost does not depend on the number of small keys.
+
+Collections that are too large to move whole give up pages instead (:mod:`raftkv.store.pages`). A busy queue is never the
+least recently used value, although its backlog is. So they go first whenever they take more memory than the other values.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from random import Random
 from typing import Final
 
 from raftkv.store.cold import BATCH_BYTES, BATCH_RECORDS, ColdStore
 from raftkv.store.extensions import extension_bytes
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.pieces import LARGE_BYTES
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 
 SAMPLES: Final = 8
 """The number of values sampled for each one that is spilled."""
 SAMPLES_MIN: Final = 64
+_PAGED_BYTES: Final = BATCH_BYTES // 2
 _NO_KEYS: Final[set[bytes]] = set()
 
 
@@ -39,9 +44,18 @@ class Spiller:
         Every chosen value stops being spillable, even if it turns out that it cannot move, so repeated calls end.
         Without ``may_write``, only values that still have their record are chosen. Raises the engine's OSError.
         """
-        freed = 0
-        for usage, keys in _choose(usages, min(wanted, BATCH_BYTES), may_write=may_write).items():
+        usages, wanted, freed = [*usages], min(wanted, BATCH_BYTES), 0
+        paging = [usage for usage in usages if usage.pageable and may_write and usage.database.may_page]
+        while sum([usage.pageable_bytes for usage in paging]) > sum([usage.ledger.spillable_bytes for usage in usages]):
+            usage = max(paging, key=attrgetter("pageable_bytes"))
+            if freed := self._page_out(usage, max(usage.pageable, key=usage.pageable.__getitem__)):
+                return freed
+        for usage, keys in _choose(usages, wanted, may_write=may_write).items():
             ledger = usage.ledger
+            for key, size in [*keys.items()] if usage.pages and may_write and usage.database.may_page else ():
+                if size > LARGE_BYTES and ledger.stub_of(key) is None and (paged := self._page_out(usage, key)):
+                    freed += paged
+                    del keys[key]
             before = ledger.spillable_bytes
             movable = [
                 key for key, size in keys.items() if size <= self.value_bytes_max or ledger.stub_of(key) is not None
@@ -53,6 +67,12 @@ class Spiller:
                     ledger.pin(key)
         return freed
 
+    def _page_out(self, usage: MemoryUsage, key: bytes) -> int:
+        self.store.pager.flush()  # a disk that takes nothing more must leave the elements where they count as spillable
+        freed = usage.page_out(self.store, key, _PAGED_BYTES)
+        self.store.pager.flush()
+        return freed
+
     def trim(self, keyspace: Keyspace, resident_bytes: int, now_ms: int = 0) -> int:
         """Spill until ``keyspace`` uses at most ``resident_bytes`` or nothing more can move, delete the records that
         are no longer needed, and return the bytes of memory freed. Raises the engine's OSError.
@@ -62,11 +82,12 @@ class Spiller:
         usage, freed = self._usage, 0
         self._now_ms = max(now_ms, self._now_ms + 1)
         while True:
-            usage.refresh(keyspace.databases, self._now_ms, spills=True)
+            usage.refresh(keyspace.databases, self._now_ms, spills=True, pages=True)
             if not usage.complete:
                 continue
-            excess = usage.used + extension_bytes(keyspace) + self.store.key_bytes - resident_bytes
-            if excess <= 0 or not usage.spillable_bytes:
+            excess = usage.used + extension_bytes(keyspace) + self.store.memory - resident_bytes
+            waiting = 0 if keyspace.savepoint is None else sum([one.pageable_bytes for one in usage.databases.values()])
+            if excess <= 0 or usage.spillable_bytes <= waiting:
                 break
             freed += self.spill(usage.databases.values(), excess)
         while self.store.collect(BATCH_RECORDS) == BATCH_RECORDS:

@@ -2,12 +2,7 @@
 
 An ID is 16 bytes (milliseconds and sequence number, big-endian), so IDs compare as byte strings.
 
-Entries are stored in blocks. Each entry has a row in ``rows`` (its ID and end offset) and its fields and values in
-``data``, encoded as a RESP command so that :func:`raftkv.fast.parse` can decode many at once. Field names are stored
-only if they differ from those of the block's first entry. That is the form of snapshots and digests, and of the blocks
-that are being changed. The others are *sealed*: their entries take about four bytes each plus their strings, and are
-decoded when they are read. Which blocks are sealed is not part of the value. The pieces of a large stream keep them
-sealed.
+Entries are stored in blocks (:mod:`raftkv.store.stream_blocks`):
 
 * append: add to the last block;
 * lookup: binary search over the blocks, then over the rows of one block;
@@ -17,6 +12,8 @@ sealed.
 A block ends where Redis would start a new radix tree node, because that determines what ``MAXLEN ~`` removes. For the
 same reason, a block tracks the size that its listpack would have in Redis, including deleted entries. Block boundaries
 are therefore part of the value: two streams with the same entries may differ in them.
+
+With tiering, one range of the blocks may be in pages. They keep their positions in the list, so the above still applies.
 """
 
 from __future__ import annotations
@@ -25,8 +22,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import islice
-from operator import itemgetter
+from itertools import islice, starmap, zip_longest
+from operator import eq, indexOf, itemgetter
 from struct import Struct
 from sys import getsizeof
 from types import MappingProxyType
@@ -35,57 +32,62 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from xxhash import xxh3_128_digest
 
 from raftkv.fast import (
-    count_rows_below,
     load_entries,
-    parse,
     read_short_stream,
     read_stream_range,
-    seal_entries,
     store_entries,
-    unseal_entries,
     weigh,
 )
 from raftkv.fast.sealed_blocks import AS_ENTRIES, AS_IDS, AS_REPLIES
-from raftkv.protocol.encoder import encode_command
-from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
-from raftkv.store.id_rows import row_prefixes
+from raftkv.store.pages import PAGE_BYTES, Pager, PagerIfFull, read_pages
 from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import Joining, Part
+from raftkv.store.stream_blocks import (
+    BLOCK_ENTRIES,
+    BLOCK_HEAD,
+    ENTRY_ROW,
+    ID_MAX,
+    ID_MIN,
+    ID_PARTS,
+    SEALED_BYTES_MAX,
+    AnyBlock,
+    Block,
+    Entry,
+    Id,
+    PagedBlocks,
+    SealedBlock,
+    decode_blocks,
+)
 from raftkv.util.undo import UndoLog, merges
 
-Id: TypeAlias = bytes
-Entry: TypeAlias = tuple[Id, list[bytes]]
-"""A stream entry: its ID and its alternating fields and values."""
+__all__ = [
+    "BLOCK_ENTRIES",
+    "ID_MAX",
+    "ID_MIN",
+    "Block",
+    "Entry",
+    "Id",
+    "Stream",
+    "id_after",
+    "id_before",
+    "id_of",
+    "id_text",
+]
 
-ID_MIN: Final[Id] = bytes(16)
-ID_MAX: Final[Id] = b"\xff" * 16
-BLOCK_ENTRIES: Final = 100
-"""The maximum entries per block, equal to the default ``stream-node-max-entries`` of Redis."""
-BLOCK_BYTES: Final = 4096
-"""The maximum size of a block, equal to the default ``stream-node-max-bytes`` of Redis."""
-SEALED_BYTES_MAX: Final = 32 * 1024
-"""A block with more data holds one large entry, and sealing it would only add a copy to each read."""
+Stored: TypeAlias = AnyBlock | PagedBlocks
 
-_ID: Final = Struct(">QQ")
 _COUNTS: Final = Struct(">16sQQ")
 """A stream's counters: the last generated ID, the current length and the number of entries ever added."""
-_HEAD: Final = Struct(">16sIII")
-"""A block's header: its last ID (even if deleted), its size in Redis, the number of entries ever appended, and the
-number of bytes trimmed from the front of ``data``.
-"""
-_ROW: Final = Struct(">16sI")
-"""An entry's row: its ID and the end offset of its data, counted as if nothing had been trimmed."""
-_OWN_FIELDS: Final = 1 << 31
-"""The flag in a row's end offset that marks an entry with its own field names."""
-_ROW_OF_ONE: Final = _ROW.pack(ID_MIN, 1)
 _KEY: Final = itemgetter(0)
-_END: Final = Struct(f">{_COUNTS.size}s{_HEAD.size}sQQQ")
+_END: Final = Struct(f">{_COUNTS.size}s{BLOCK_HEAD.size}sQQQ")
 """The end of a stream: its counters, the header and sizes of its last block, and its number of blocks."""
 _BLOCKS: Final = Struct("<I")
 _ONE_BLOCK: Final = _BLOCKS.pack(1)
 _RUN_BYTES: Final = 32 * 1024
 """The most that the blocks in one piece take, unless there is only one."""
+_LOADED_FACTOR: Final = 8
+"""The most memory that the blocks of a piece take, relative to its size."""
 _NO_GROUPS: Final[Mapping[bytes, Group]] = MappingProxyType({})
 """Shared by the streams without groups, because an empty dict is a tenth of a short stream."""
 _EMPTY_DICT_BYTES: Final = 64
@@ -93,19 +95,16 @@ _SAMPLED_BLOCKS: Final = 16
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
 """The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
-_OPEN_OBJECTS_BYTES: Final = 272
-_SEALED_OBJECTS_BYTES: Final = 216
-"""The Python objects of a block without its entries. Asking them for their sizes would take most of MEMORY USAGE's time."""
 
 
 def id_of(ms: int, sequence: int) -> Id:
     """Build an ID from its two unsigned 64-bit parts."""
-    return _ID.pack(ms, sequence)
+    return ID_PARTS.pack(ms, sequence)
 
 
 def id_text(entry_id: Id) -> bytes:
     """Format an ID for clients, as in ``1700000000000-0``."""
-    return b"%d-%d" % _ID.unpack(entry_id)
+    return b"%d-%d" % ID_PARTS.unpack(entry_id)
 
 
 def id_after(entry_id: Id) -> Id | None:
@@ -118,231 +117,44 @@ def id_before(entry_id: Id) -> Id | None:
     return None if entry_id == ID_MIN else (int.from_bytes(entry_id, "big") - 1).to_bytes(16, "big")
 
 
-class Block(NamedTuple):
-    """A run of consecutive entries, corresponding to one listpack node in Redis."""
-
-    first: Id
-    """The ID of the first entry that was appended, even if it has been deleted."""
-    fields: tuple[bytes, ...]
-    """The field names of the first entry that was appended."""
-    rows: bytearray
-    data: bytearray
-
-    @classmethod
-    def begin(cls, entry_id: Id, fields: tuple[bytes, ...]) -> Block:
-        """Create an empty block for an entry with this ID and these field names."""
-        size = listpack.FRAME_BYTES + 3 * listpack.integer_bytes(0) + listpack.integer_bytes(len(fields))
-        rows = bytearray(_HEAD.pack(entry_id, size + sum(map(listpack.element_bytes, fields)), 0, 0))
-        return cls(entry_id, fields, rows, bytearray())
-
-    def copy(self) -> Block:
-        return Block(self.first, self.fields, self.rows.copy(), self.data.copy())
-
-    def sealed(self) -> Block | SealedBlock:
-        """Return the compact form of the block, or the block itself if it has none."""
-        entries = seal_entries(self.rows, self.data) if self.live and len(self.data) <= SEALED_BYTES_MAX else None
-        return self if entries is None else SealedBlock(self.first, self.fields, self.live, self.size, entries)
-
-    def opened(self) -> Block:
-        return self
-
-    def rows_and_data(self) -> tuple[bytearray, bytearray]:
-        return self.rows, self.data
-
-    def readable(self) -> Block:
-        return self
-
-    def measure(self) -> int:
-        """Return the bytes that the block uses in this process, without its field names."""
-        return _OPEN_OBJECTS_BYTES + self.rows.__alloc__() + self.data.__alloc__()
-
-    @property
-    def size(self) -> int:
-        return len(self.rows) + len(self.data)
-
-    @property
-    def oldest(self) -> Id:
-        """The ID of the oldest entry, which must exist."""
-        return self.id_at(0)
-
-    @property
-    def live(self) -> int:
-        """The number of entries currently in the block."""
-        return (len(self.rows) - _HEAD.size) // _ROW.size
-
-    @property
-    def last(self) -> Id:
-        """The newest ID appended to the block, even if that entry was deleted."""
-        return bytes(self.rows[:16])
-
-    def full_for(self, pairs: Sequence[bytes]) -> bool:
-        """Return whether Redis would start a new node for an entry with these fields and values."""
-        _, size, taken, _ = _HEAD.unpack_from(self.rows)
-        return bool(taken >= BLOCK_ENTRIES or size + sum(map(len, pairs)) >= BLOCK_BYTES)
-
-    def append(self, entry_id: Id, pairs: Sequence[bytes]) -> None:
-        """Append an entry to the block."""
-        own = tuple(pairs[::2]) != self.fields
-        self.data.extend(encode_command(pairs if own else pairs[1::2]))
-        _, size, taken, gone = _HEAD.unpack_from(self.rows)
-        size += self._redis_bytes(entry_id, pairs, own=own)
-        _HEAD.pack_into(self.rows, 0, entry_id, size, taken + 1, gone)
-        self.rows.extend(_ROW.pack(entry_id, gone + len(self.data) + own * _OWN_FIELDS))
-
-    def _redis_bytes(self, entry_id: Id, pairs: Sequence[bytes], *, own: bool) -> int:
-        """Return the size that an entry would have in a Redis listpack: flags, ID delta, fields and values, and element
-        count.
-
-        ``own`` means that the entry's field names differ from those of the block's first entry, and so are stored too.
-        """
-        (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
-        count = len(pairs) // 2
-        numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
-        if own:
-            numbers.append(count)
-        return sum(map(listpack.integer_bytes, numbers)) + sum(
-            map(listpack.element_bytes, pairs if own else pairs[1::2])
-        )
-
-    def validate(self) -> None:
-        """Raise InvariantError if the block's sizes do not match."""
-        first, _, rows, data = self
-        live, rest = divmod(len(rows) - _HEAD.size, _ROW.size)
-        end = live and _ROW.unpack_from(rows, -_ROW.size)[1] % _OWN_FIELDS - _HEAD.unpack_from(rows)[3]
-        if rest or end != len(data) or len(first) != 16:
-            raise corrupt_snapshot("a block of a stream has a wrong size")
-
-    # ------------------------------------------------------------ look-up
-    def count_below(self, entry_id: Id) -> int:
-        """Return the number of entries whose ID is smaller than ``entry_id``."""
-        return count_rows_below(self.rows, _HEAD.size, _ROW.size, entry_id)
-
-    def count_up_to(self, entry_id: Id) -> int:
-        """Return the number of entries whose ID is at most ``entry_id``."""
-        below = count_rows_below(self.rows, _HEAD.size, _ROW.size, entry_id)
-        return below + self.rows.startswith(entry_id, _HEAD.size + below * _ROW.size)
-
-    def ids(self, count: int) -> Sequence[Id]:
-        """Return the IDs of the oldest ``count`` entries."""
-        return row_prefixes(self.rows, _HEAD.size, count, _ROW.size, len(ID_MIN))
-
-    def id_at(self, position: int) -> Id:
-        at = _HEAD.size + position * _ROW.size
-        return bytes(self.rows[at : at + 16])
-
-    def _data_offset(self, position: int) -> int:
-        """Return the offset in ``data`` of the entry at ``position``, or the length of ``data`` for the position after
-        the last entry.
-        """
-        if not position:
-            return 0
-        end: int = _ROW.unpack_from(self.rows, _HEAD.size + (position - 1) * _ROW.size)[1]
-        return end % _OWN_FIELDS - int(_HEAD.unpack_from(self.rows)[3])
-
-    def entries(self, start: int, stop: int) -> list[Entry]:
-        """Decode the entries at positions ``start`` to ``stop``, exclusive."""
-        if start >= stop:
-            return []
-        size = len(self.data)
-        found, _ = parse(memoryview(self.data), self._data_offset(start), stop - start, size, size)
-        rows = memoryview(self.rows)[_HEAD.size + start * _ROW.size : _HEAD.size + stop * _ROW.size]
-        return [
-            (entry_id, pairs if end & _OWN_FIELDS else self._with_fields(pairs))
-            for (entry_id, end), pairs in zip(_ROW.iter_unpack(rows), found, strict=True)
-        ]
-
-    def _with_fields(self, values: list[bytes]) -> list[bytes]:
-        pairs = values * 2
-        pairs[::2], pairs[1::2] = self.fields, values
-        return pairs
-
-    # ------------------------------------------------------------ removal
-    def cut_front(self, count: int) -> None:
-        """Remove the block's oldest ``count`` entries."""
-        size = self._data_offset(count)
-        last, redis_bytes, taken, gone = _HEAD.unpack_from(self.rows)
-        _HEAD.pack_into(self.rows, 0, last, redis_bytes, taken, gone + size)
-        del self.data[:size]
-        del self.rows[_HEAD.size : _HEAD.size + count * _ROW.size]
-
-    def cut_back(self, head: bytearray, rows_bytes: int, data_bytes: int) -> None:
-        """Undo the appends since the block had this header and these sizes."""
-        self.rows[: _HEAD.size] = head
-        del self.rows[rows_bytes:], self.data[data_bytes:]
-
-    def remove(self, start: int, stop: int) -> None:
-        """Remove the entries at positions ``start`` to ``stop``, exclusive."""
-        if not start:
-            self.cut_front(stop)
-            return
-        begin, end = self._data_offset(start), self._data_offset(stop)
-        del self.data[begin:end]
-        # One subtraction of big integers lowers the end offsets of all later rows. None is small enough to borrow.
-        later = self.rows[_HEAD.size + stop * _ROW.size :]
-        ones = int.from_bytes(_ROW_OF_ONE * (self.live - stop))
-        self.rows[_HEAD.size + start * _ROW.size :] = (int.from_bytes(later) - (end - begin) * ones).to_bytes(
-            len(later)
-        )
-
-    def remove_all(self, positions: Sequence[int]) -> None:
-        """Remove the entries at ascending positions, one run of neighbours at a time."""
-        stop = len(positions)
-        while stop:
-            # Within a run, a position and its index differ by the same amount.
-            at = bisect_left(range(stop), positions[stop - 1] - stop + 1, key=lambda at: positions[at] - at)
-            self.remove(positions[at], positions[stop - 1] + 1)
-            stop = at
-
-
-class SealedBlock(NamedTuple):
-    """The compact, immutable form of a :class:`Block` that has entries. Members of the same name mean the same."""
-
-    first: Id
-    fields: tuple[bytes, ...]
-    live: int
-    size: int
-    entries: bytes
-
-    def copy(self) -> SealedBlock:
-        return self
-
-    def opened(self) -> Block:
-        """Return the block in the form that can be read and changed."""
-        return Block(self.first, self.fields, *self.rows_and_data())
-
-    def rows_and_data(self) -> tuple[bytearray, bytearray]:
-        rows_bytes = _HEAD.size + self.live * _ROW.size
-        return unseal_entries(self, rows_bytes, self.size - rows_bytes)
-
-    def readable(self) -> Block:
-        """Like :meth:`opened`, but the result is shared and must not be changed."""
-        return _last_opened(self)
-
-    def measure(self) -> int:
-        return _SEALED_OBJECTS_BYTES + len(self.entries)
-
-    @property
-    def oldest(self) -> Id:
-        return self.entries[_HEAD.size : _HEAD.size + 16]
-
-    @property
-    def last(self) -> Id:
-        return self.entries[:16]
-
-
-_last_opened: Final = lru_cache(maxsize=1)(SealedBlock.opened)
-"""Consumers and lookups by ID read one block many times in a row."""
-
-
 @lru_cache(maxsize=16)
 def _shared_fields(names: bytes) -> tuple[bytes, ...]:
     """Unpack the field names of a short stream. Many have the same, which would take more memory than their entries."""
     return tuple(unpack_parts(names)[0])
 
 
-def _signed(number: int) -> int:
-    """Wrap a number to a signed 64-bit integer."""
-    return (number + (1 << 63)) % (1 << 64) - (1 << 63)
+class _Paged(NamedTuple):
+    """The totals of a stream's :class:`PagedBlocks`."""
+
+    blocks: int = 0
+    live: int = 0
+    size: int = 0
+    record_bytes: int = 0
+
+    def plus(self, stored: Sequence[Stored], sign: int = 1) -> _Paged:
+        rows = [(run.length, run.live, run.size, len(run.page.record)) for run in _runs_in(stored)]
+        return _Paged(*[old + sign * sum(new) for old, *new in zip(self, *rows, strict=True)]) if rows else self
+
+
+_NO_PAGES: Final = _Paged()
+
+
+def _runs_in(stored: Sequence[Stored]) -> Iterator[PagedBlocks]:
+    at = 0
+    while at < len(stored):
+        if type(run := stored[at]) is PagedBlocks:
+            yield run
+        at += run.length if type(run) is PagedBlocks else 1
+
+
+def _read_all(stored: Sequence[Stored]) -> Iterator[AnyBlock]:
+    records, previous = read_pages([run.page for run in _runs_in(stored)]), None
+    for block in stored:
+        if not isinstance(block, PagedBlocks):
+            yield block
+        elif block is not previous:
+            previous = block
+            yield from decode_blocks(next(records))
 
 
 @dataclass(slots=True)
@@ -355,23 +167,27 @@ class _Saved:
 
     count: int
     """The number of old blocks that are left. They precede the new ones."""
-    logged: dict[Id, Block | SealedBlock]
+    paged: _Paged
+    logged: dict[Id, Stored]
     """The old blocks that a step puts back, by their first ID."""
     steps: list[tuple[int, Any, tuple[Any, ...]]]
-    """Each has a position, and a list of dropped blocks or else one block with any arguments for ``cut_back``."""
+    """Each has a position, and a list of blocks with the number that replaced them, or else one block with any arguments
+    for ``cut_back``.
+    """
 
-    def log_block(self, number: int, block: Block | SealedBlock, sizes: tuple[Any, ...] = ()) -> None:
+    def log_block(self, number: int, block: Stored, sizes: tuple[Any, ...] = ()) -> None:
         """Allow a block to be replaced or appended to."""
-        if number < self.count and block.first not in self.logged:
+        if number < self.count and block.first not in self.logged and type(block) is not PagedBlocks:
             self.logged[block.first] = block
             if not sizes and type(block) is Block:
-                sizes = block.rows[: _HEAD.size], len(block.rows), len(block.data)
+                sizes = block.rows[: BLOCK_HEAD.size], len(block.rows), len(block.data)
             self.steps.append((number, block, sizes))
 
-    def log_drop(self, start: int, blocks: list[Block | SealedBlock]) -> None:
+    def log_splice(self, start: int, blocks: list[Stored], added: int) -> None:
+        """Allow blocks to be dropped or, if they are paged and hence old, to be replaced by ``added`` others."""
         if old := blocks[: max(self.count - start, 0)]:
-            self.steps.append((start, old, ()))
-            self.count -= len(old)
+            self.steps.append((start, old, (added,)))
+            self.count += added - len(old)
 
 
 class Stream:
@@ -379,21 +195,22 @@ class Stream:
     its groups.
     """
 
-    __slots__ = ("_counts", "_saved", "blocks", "deleted_id", "groups")
+    __slots__ = ("_counts", "_paged", "_saved", "blocks", "deleted_id", "groups")
 
     def __init__(self) -> None:
-        self.blocks: list[Block | SealedBlock] = []
+        self.blocks: list[Stored] = []
         self._counts = bytearray(_COUNTS.size)
         self.deleted_id = ID_MIN
         """The highest ID removed by XDEL. Trimming does not affect it."""
         self.groups = _NO_GROUPS
         self._saved: _Saved | None = None
+        self._paged = _NO_PAGES
 
     def copy(self) -> Stream:
         """Return an independent stream with the same contents. Its blocks stay sealed until they change."""
         stream = Stream()
         stream.blocks = [(block.sealed() if isinstance(block, Block) else block).copy() for block in self.blocks]
-        stream._counts = self._counts.copy()
+        stream._counts, stream._paged = self._counts.copy(), self._paged
         stream.deleted_id = self.deleted_id
         stream.groups = {name: group.copy() for name, group in self.groups.items()} or _NO_GROUPS
         return stream
@@ -407,8 +224,8 @@ class Stream:
     def seal(self) -> None:
         """Give a new stream its compact form. The next append opens its last block again."""
         self.blocks = [block.sealed() if isinstance(block, Block) else block for block in self.blocks]
-        if len(self.blocks) == 1 and len(names := pack_parts(self.blocks[0].fields)) <= SEALED_BYTES_MAX:
-            self.blocks = [self.blocks[0]._replace(fields=_shared_fields(names))]
+        if len(self.blocks) == 1 and len(names := pack_parts(self.block_at(0).fields)) <= SEALED_BYTES_MAX:
+            self.blocks = [self.block_at(0)._replace(fields=_shared_fields(names))]
         if self.deleted_id == ID_MIN:
             self.deleted_id = ID_MIN  # all streams share this object
 
@@ -416,23 +233,41 @@ class Stream:
         return int(_COUNTS.unpack_from(self._counts)[1])
 
     def __iter__(self) -> Iterator[Entry]:
-        for block in self.blocks:
-            yield from block.opened().entries(0, block.live)
+        for block in self.open_blocks():
+            yield from block.entries(0, block.live)
+
+    def each_block(self) -> Iterable[AnyBlock]:
+        """Return all blocks for reading. More may be paged out meanwhile."""
+        return _read_all(self.blocks[:]) if self._paged.blocks else self._resident()[:]
+
+    def block_at(self, number: int) -> AnyBlock:
+        """Return a block for reading."""
+        block = self.blocks[number]
+        return block.read()[number - self._start_of(block, number)] if isinstance(block, PagedBlocks) else block
+
+    def used_blocks(self) -> int:
+        """Return the number of blocks that have entries."""
+        paged = sum([run.used for run in _runs_in(self.blocks)]) if self._paged.blocks else 0
+        return paged + sum([block.live > 0 for block in self._resident()])
+
+    def block_with_first(self, entry_id: Id) -> AnyBlock | None:
+        block = self.block_at(self._block_index(entry_id)) if self.blocks else None
+        return block if block is not None and block.first == entry_id else None
 
     def open_blocks(self) -> Iterator[Block]:
         """Yield each block for reading, without keeping it open."""
-        return (block.opened() for block in self.blocks)
+        return (block.opened() for block in self.each_block())
 
     def measure(self, samples: int) -> int:
         """Return the bytes that the stream uses in this process, extrapolated from ``samples`` blocks (0 for all).
 
         The first and the last block count only for themselves, because they may be open and then are far larger.
         """
-        last = len(self.blocks) - 1
+        last = len(blocks := self._resident()) - 1
         step = (last - 2) // samples + 1 if samples and last > 1 else 1
-        size, fields, at = 8 * len(self.blocks), None, 0
+        size, fields, at = 8 * len(self.blocks) + self._paged.record_bytes, None, 0
         while at <= last:
-            block, times = self.blocks[at], 1 if at in (0, last) else step if at + step < last else last - at
+            block, times = blocks[at], 1 if at in (0, last) else step if at + step < last else last - at
             size += times * block.measure()
             if block.fields is not fields:  # neighbours may share them
                 size += times * (getsizeof(fields := block.fields) + weigh(fields))
@@ -442,13 +277,15 @@ class Stream:
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
-        size = _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks)
-        for block in self.blocks:
+        size = _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks) + self._paged.size
+        for block in self._resident():
             size += block.size
         return size + sum(map(Group.memory, self.groups.values())) if self.groups else size
 
     def __eq__(self, other: object) -> bool:
-        return self.pack() == other.pack() if isinstance(other, Stream) else NotImplemented
+        if not isinstance(other, Stream):
+            return NotImplemented
+        return all(starmap(eq, zip_longest(self._parts(), other._parts())))
 
     __hash__ = None  # type: ignore[assignment]  # mutable, as dict is
 
@@ -460,7 +297,7 @@ class Stream:
         """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
         block's.
         """
-        if len(self.blocks) == 1 and not self.groups and (block := self.blocks[0]).fields:
+        if len(self.blocks) == 1 and not self.groups and (block := self.block_at(0)).fields:
             head, (rows, data) = self._counts + self.deleted_id, block.rows_and_data()
             return pack_parts((head, _ONE_BLOCK, block.first, pack_parts(block.fields), rows, data))
         return pack_parts(self._parts())
@@ -490,7 +327,7 @@ class Stream:
         """With ``compact``, a block may have no rows, and the form of :mod:`raftkv.fast.stored_blocks` as its data."""
         yield bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))
         fields: tuple[bytes, ...] = ()
-        for block in self.blocks:
+        for block in self.each_block():
             names = b"" if block.fields == fields else pack_parts(block.fields)
             if compact and type(block) is SealedBlock and (stored := store_entries(block)):
                 yield block.first, names, b"", stored
@@ -519,18 +356,20 @@ class Stream:
         return stream
 
     @classmethod
-    def join(cls) -> Joining[Stream]:
+    def join(cls, pager_if_full: PagerIfFull = lambda _size: None) -> Joining[Stream]:
         """Build a stream from the output of :meth:`split`."""
         head, count = each_part((yield))
         stream = cls()
         (left,) = _BLOCKS.unpack(count)
         while left:
-            parts, _ = unpack_parts((yield))
+            parts, size = unpack_parts((yield))
             if not 0 < len(parts) <= 4 * left:
                 raise corrupt_snapshot("a piece of a stream has a wrong number of blocks")
             for at in range(0, len(parts), 4):
                 left -= 1
                 stream._load_block(parts[at : at + 4])
+            if (pager := pager_if_full(0)) is not None:
+                stream.page_out(pager, max(size, _RUN_BYTES) * _LOADED_FACTOR)
         while piece := (yield):
             (name,) = each_part(piece)
             stream.editable_groups()[name] = yield from Group.join()
@@ -539,7 +378,7 @@ class Stream:
 
     def _load_block(self, parts: Iterable[bytes]) -> None:
         first, names, rows, data = parts
-        fields = tuple(unpack_parts(names)[0]) if names else self.blocks[-1].fields if self.blocks else ()
+        fields = tuple(unpack_parts(names)[0]) if names else self.block_at(-1).fields if self.blocks else ()
         if not rows and len(first) == len(ID_MIN):
             self.blocks.append(SealedBlock(first, fields, *load_entries(data)))
             return
@@ -550,7 +389,9 @@ class Stream:
     def _load_counts(self, head: bytes) -> None:
         self._counts[:], self.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
         _, length, _ = _COUNTS.unpack(self._counts)
-        if len(self.deleted_id) != len(ID_MIN) or length != sum([block.live for block in self.blocks]):
+        if len(self.deleted_id) != len(ID_MIN) or length != self._paged.live + sum(
+            [block.live for block in self._resident()]
+        ):
             raise corrupt_snapshot("a stream's entries do not match its declared length")
 
     def digest_parts(self) -> Iterator[Part]:
@@ -569,7 +410,7 @@ class Stream:
     def save(self, log: UndoLog) -> bool:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
         earlier, count = self._saved, len(self.blocks)
-        saved = self._saved = _Saved(count, {}, [])
+        saved = self._saved = _Saved(count, self._paged, {}, [])
         log.append((Stream._undo, self, saved, earlier, self._counts[:], self.deleted_id, {**self.groups}))
         if count:
             saved.log_block(count - 1, self.blocks[-1])
@@ -587,9 +428,13 @@ class Stream:
     ) -> None:
         del self.blocks[saved.count :]
         for number, old, sizes in reversed(saved.steps):
-            self.blocks[slice(number, number) if type(old) is list else number] = old
-            if sizes:
-                old.cut_back(*sizes)
+            if type(old) is list:
+                self.blocks[number : number + sizes[0]] = old
+            else:
+                self.blocks[number] = old
+                if sizes:
+                    old.cut_back(*sizes)
+        self._paged = saved.paged
         self._saved, self._counts[:], self.deleted_id, self.groups = earlier, counts, deleted_id, groups or _NO_GROUPS
 
     def _undo_appends(self, last: Block, end: bytes) -> None:
@@ -604,7 +449,7 @@ class Stream:
         if earlier is not None:
             for number, old, sizes in saved.steps:
                 if type(old) is list:
-                    earlier.log_drop(number, old)
+                    earlier.log_splice(number, old, *sizes)
                 else:
                     earlier.log_block(number, old, sizes)
 
@@ -636,16 +481,16 @@ class Stream:
     @property
     def first_entry_id(self) -> Id:
         """The ID of the oldest entry, or ID_MIN if the stream is empty."""
-        for block in self.blocks:
-            if block.live:
+        for number, block in enumerate(self.blocks):
+            if block.live and (block := self.block_at(number)).live:
                 return block.oldest
         return ID_MIN
 
     @property
     def last_entry_id(self) -> Id:
         """The ID of the newest entry, or ID_MIN if the stream is empty."""
-        for block in reversed(self.blocks):
-            if block.live:
+        for number in reversed(range(len(self.blocks))):
+            if (block := self.block_at(number)).live:
                 return block.readable().id_at(block.live - 1)
         return ID_MIN
 
@@ -692,9 +537,11 @@ class Stream:
     def append(self, entry_id: Id, pairs: Sequence[bytes]) -> None:
         """Append an entry, whose ID must be greater than :attr:`last_id`."""
         blocks, fields = self.blocks, tuple(pairs[::2])
+        if blocks and type(blocks[-1]) is PagedBlocks:
+            self._load_page(len(blocks) - 1)
         if not blocks:
             blocks.append(block := Block.begin(entry_id, fields))
-        elif (block := blocks[-1].opened()).full_for(pairs):
+        elif (block := self.block_at(-1).opened()).full_for(pairs):
             blocks[-1] = block.sealed()
             blocks.append(block := Block.begin(entry_id, block.fields if fields == block.fields else fields))
         else:
@@ -719,7 +566,10 @@ class Stream:
 
     def _editable(self, number: int) -> Block:
         """Like ``opened``, for a block that was just read: a copy costs less than decoding it again."""
+        self._load_first_page()
         block = self.blocks[number]
+        if isinstance(block, PagedBlocks):
+            return self.block_at(number).readable().copy()
         if (saved := self._saved) is not None:
             saved.log_block(number, block)
             if saved.logged.get(block.first) is block:
@@ -727,15 +577,29 @@ class Stream:
         return block if isinstance(block, Block) else block.readable().copy()
 
     def _drop_blocks(self, start: int, stop: int) -> None:
+        if self._paged.blocks and start < stop and type(run := self.blocks[stop - 1]) is PagedBlocks:
+            within = max(start, self._start_of(run, stop - 1))
+            self._edit_page(run, within, stop, [])
+            stop = within
+        self._splice(start, stop, [])
+        self._load_first_page()
+
+    def _splice(self, start: int, stop: int, new: list[Stored]) -> None:
+        """Replace a range of blocks, which must not divide a page."""
         if (saved := self._saved) is not None:
-            saved.log_drop(start, self.blocks[start:stop])
-        del self.blocks[start:stop]
+            saved.log_splice(start, self.blocks[start:stop], len(new))
+        if new or self._paged.blocks:
+            self._paged = self._paged.plus(self.blocks[start:stop], -1).plus(new)
+        self.blocks[start:stop] = new
         if saved is not None and self.blocks:
             saved.log_block(len(self.blocks) - 1, self.blocks[-1])
 
     def _put_back(self, number: int, block: Block, removed: int) -> None:
         """Store a block that has lost entries. The first and the last stay open, because that is where queues change."""
-        self.blocks[number] = block.sealed() if 0 < number < len(self.blocks) - 1 else block
+        if type(run := self.blocks[number]) is PagedBlocks:
+            self._edit_page(run, number, number + 1, [block.sealed()])
+        else:
+            self.blocks[number] = block.sealed() if 0 < number < len(self.blocks) - 1 else block
         self._grow(-removed)
 
     def trim_to_length(self, max_length: int, limit: int | None = None) -> int:
@@ -744,26 +608,31 @@ class Stream:
         With a ``limit``, only whole blocks are removed, so a few extra entries may remain, and at most ``limit``
         entries are removed (0 means no maximum).
         """
-        length = left = len(self)
-        gone = 0
-        for block in self.blocks:
-            live = block.live
-            if left - live < max_length or left <= max_length or (limit and length - left + live > limit):
-                break
-            left -= live
-            gone += 1
-        return self._trim(gone, max(left - max_length, 0) if limit is None else 0)
+        excess = len(self) - max_length
+        gone, removed = self._oldest_blocks(excess, limit, None)
+        return self._trim(gone, removed, max(excess - removed, 0) if limit is None else 0)
 
     def trim_below(self, entry_id: Id, limit: int | None = None) -> int:
         """Remove the entries with IDs below ``entry_id``. ``limit`` and the result are as in :meth:`trim_to_length`."""
-        removed = gone = 0
-        for block in self.blocks:
-            if block.last >= entry_id or (limit and removed + block.live > limit):
-                break
-            removed += block.live
-            gone += 1
+        gone, removed = self._oldest_blocks(len(self) + 1, limit, entry_id)
         exact = limit is None and gone < len(self.blocks)
-        return self._trim(gone, self.blocks[gone].readable().count_below(entry_id) if exact else 0)
+        return self._trim(gone, removed, self.block_at(gone).readable().count_below(entry_id) if exact else 0)
+
+    def _oldest_blocks(self, excess: int, limit: int | None, below: Id | None) -> tuple[int, int]:
+        """Return how many whole blocks a trim removes, and their number of entries. Pages are passed without being read."""
+        blocks, most = self.blocks, min(excess, limit or excess)
+        gone = removed = 0
+        while gone < len(blocks) and removed < excess:
+            block = blocks[gone]
+            if type(block) is PagedBlocks:
+                if removed + block.live < most and (below is None or block.last < below):
+                    gone, removed = gone + block.length, removed + block.live
+                    continue
+                block = self.block_at(gone)
+            if removed + block.live > most or (below is not None and block.last >= below):
+                break
+            gone, removed = gone + 1, removed + block.live
+        return gone, removed
 
     def trim_with_groups(self, max_length: int, below: Id | None, limit: int, *, acked: bool) -> tuple[int, int]:
         """Trim the entries that every group has acknowledged, or without ``acked`` all entries and their references.
@@ -776,7 +645,7 @@ class Stream:
         last = self.read_by_all if acked else ID_MAX
         removed = examined = number = 0
         while number < len(self.blocks) and (excess := len(self) - max_length) > 0:
-            block = self.blocks[number].readable()
+            block = self.block_at(number).readable()
             if block.first > last or (limit and removed + block.live > limit):
                 break
             is_whole = block.live <= excess and (below is None or block.last < below)
@@ -808,34 +677,100 @@ class Stream:
             free = group.not_pending(free)
         return range(len(ids)) if len(free) == len(ids) else [bisect_left(ids, entry_id) for entry_id in free]
 
-    def _trim(self, blocks: int, entries: int) -> int:
-        """Remove the oldest ``blocks`` blocks, and then the oldest ``entries`` entries of the next block. Return the
-        total number of entries removed.
+    def _trim(self, blocks: int, removed: int, entries: int) -> int:
+        """Remove the oldest ``blocks`` blocks, which hold ``removed`` entries, and then the oldest ``entries`` entries of the
+        next block. Return the total number of entries removed.
         """
-        if not blocks and not entries:
-            return 0
-        removed = sum([block.live for block in self.blocks[:blocks]]) + entries
         if blocks:
             self._drop_blocks(0, blocks)
+            self._grow(-removed)
         if entries:
-            block = self.blocks[0] = self._editable(0)
+            block = self._editable(0)
             block.cut_front(entries)
-        self._grow(-removed)
-        return removed
+            self._put_back(0, block, entries)
+        return removed + entries
+
+    # ------------------------------------------------------------ pages
+    @property
+    def paged_length(self) -> int:
+        return self._paged.live
+
+    @property
+    def paged_bytes(self) -> int:
+        return self._paged.record_bytes
+
+    def _paged_range(self) -> tuple[int, int]:
+        """Return the positions of the paged blocks. At most one page's worth of others precedes them."""
+        start = indexOf(map(type, self.blocks), PagedBlocks) if self._paged.blocks else 0
+        return start, start + self._paged.blocks
+
+    def _resident(self) -> list[AnyBlock]:
+        blocks: list[Any] = self.blocks
+        if not self._paged.blocks:
+            return blocks
+        start, stop = self._paged_range()
+        return blocks[:start] + blocks[stop:]
+
+    def _start_of(self, run: PagedBlocks, number: int) -> int:
+        """Return the first position of the page that holds a block."""
+        return bisect_left(self.blocks, run.first, max(number - run.length, 0), number, key=_KEY)
+
+    def _edit_page(self, run: PagedBlocks, start: int, stop: int, new: list[AnyBlock]) -> None:
+        """Replace a range of the blocks within one page."""
+        first, blocks = self._start_of(run, start), run.read()[:]
+        blocks[start - first : stop - first] = new
+        self._splice(
+            first, first + run.length, [PagedBlocks.of(run.page.pager, blocks)] * len(blocks) if blocks else []
+        )
+
+    def _load_page(self, number: int) -> None:
+        if type(run := self.blocks[number]) is PagedBlocks:
+            start = self._start_of(run, number)
+            self._splice(start, start + run.length, [block.copy() for block in run.read()])
+
+    def _load_first_page(self) -> None:
+        """Keep a queue's oldest entries in memory. An undo log would then keep all that a request removes."""
+        if self._paged.blocks and self._saved is None:
+            self._load_page(0)
+
+    def fixed_bytes(self) -> int:
+        ends = [*self.blocks[: self._paged_range()[0]], *self.blocks[-1:]]
+        size = sum([block.measure() for block in ends if not isinstance(block, PagedBlocks)])
+        return 2 * PAGE_BYTES + size + 8 * len(self.blocks) + sum(map(Group.memory, self.groups.values()))
+
+    def page_out(self, pager: Pager, wanted: int) -> int:
+        blocks: list[Any] = self.blocks
+        start, freed, size = self._paged_range()[1], 0, 0
+        for stop in range(start + 1, len(blocks)):  # the last block stays
+            size += blocks[stop - 1].measure() + sum(map(len, blocks[stop - 1].fields))
+            if size >= pager.page_bytes:
+                self._splice(start, stop, [PagedBlocks.of(pager, blocks[start:stop])] * (stop - start))
+                start, freed, size = stop, freed + size, 0
+                if freed >= wanted:
+                    break
+        return freed
+
+    def page_in(self) -> None:
+        self._load_page(self._paged_range()[1] - 1)
 
     # ------------------------------------------------------------ look-up
     def _block_index(self, entry_id: Id) -> int:
         """Return the index of the block that would contain ``entry_id``, or 0 if the ID precedes all blocks."""
-        return max(bisect_right(self.blocks, entry_id, key=_KEY) - 1, 0)
+        after = bisect_right(self.blocks, entry_id, key=_KEY)
+        if after and type(run := self.blocks[after - 1]) is PagedBlocks:
+            after += bisect_right(run.read(), entry_id, key=_KEY) - run.length
+        return max(after - 1, 0)
 
     def _find(self, entry_id: Id) -> tuple[int, int] | None:
         """Return the index of an entry's block and its position there, or None if it does not exist."""
         if not self.blocks:
             return None
         number = self._block_index(entry_id)
-        block = self.blocks[number].readable()
+        block = self.block_at(number).readable()
         position = block.count_below(entry_id)
-        return (number, position) if block.rows.startswith(entry_id, _HEAD.size + position * _ROW.size) else None
+        return (
+            (number, position) if block.rows.startswith(entry_id, BLOCK_HEAD.size + position * ENTRY_ROW.size) else None
+        )
 
     def get(self, entry_id: Id) -> list[bytes] | None:
         """Return the fields and values of an entry, or None if it does not exist."""
@@ -848,8 +783,26 @@ class Stream:
     def estimate_between(self, low: Id, high: Id) -> tuple[int, int]:
         """Return about how many entries a stream that is not empty has in a range, and how many fields each has."""
         numbers = range(self._block_index(low), self._block_index(high) + 1)
-        widths = [len(self.blocks[number].fields) for number in numbers[:: len(numbers) // _SAMPLED_BLOCKS + 1]]
+        widths = [len(self.block_at(number).fields) for number in numbers[:: len(numbers) // _SAMPLED_BLOCKS + 1]]
         return len(self) * len(numbers) // len(self.blocks), sum(widths) // max(len(widths), 1)
+
+    def bytes_between(self, low: Id, high: Id, count: int | None, *, reverse: bool = False) -> int:
+        """Return the size of the blocks from which :meth:`between` may take entries, but for the one in which it begins."""
+        step, size, left = -1 if reverse else 1, 0, count or len(self)
+        number, end = (self._block_index(low), self._block_index(high))[::step]
+        while left > 0 and (rest := (end - number) * step) > 0:
+            block = self.blocks[number + step]
+            if (
+                type(block) is PagedBlocks
+                and block is not self.blocks[number]
+                and block.length <= rest
+                and block.live < left
+            ):
+                number += step * block.length
+            else:
+                block = self.block_at(number := number + step)
+            size, left = size + block.size, left - block.live
+        return size
 
     def between(self, low: Id, high: Id, count: int | None = None, *, reverse: bool = False) -> list[Entry]:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
@@ -868,27 +821,28 @@ class Stream:
         count = len(self) if count is None else count
         if (found := read_stream_range(self.blocks, low, high, count, reverse, form)) is not None:
             return found
-        entries = self._decode_range(low, high, count, reverse=reverse)
-        if form == AS_REPLIES:
-            return [[id_text(entry_id), pairs] for entry_id, pairs in entries]
-        return [entry_id for entry_id, _ in entries] if form == AS_IDS else entries
-
-    def _decode_range(self, low: Id, high: Id, left: int, *, reverse: bool) -> list[Entry]:
-        blocks, found = self.blocks, list[Entry]()
-        if low > high or not blocks:
-            return found
-        number, step = (self._block_index(high), -1) if reverse else (self._block_index(low), 1)
-        while 0 <= number < len(blocks) and left > 0:
-            if blocks[number].last < low if reverse else blocks[number].first > high:
+        found, step = [], -1 if reverse else 1
+        number = self._block_index(high if reverse else low)
+        while 0 <= number < len(self.blocks) and (left := count - len(found)) > 0 and low <= high:
+            if self.blocks[number].last < low if reverse else self.blocks[number].first > high:
                 break
-            block = blocks[number].readable()
-            start, stop = block.count_below(low), block.count_up_to(high)
-            part = (
-                block.entries(max(start, stop - left), stop)[::-1]
-                if reverse
-                else block.entries(start, min(stop, start + left))
-            )
-            found += part
-            left -= len(part)
+            block = self.block_at(number)
+            if block.last < low if reverse else block.first > high:
+                break
+            part = read_stream_range([block], low, high, left, reverse, form)
+            found += _decode(block.readable(), low, high, step * left, form) if part is None else part
             number += step
         return found
+
+
+def _decode(block: Block, low: Id, high: Id, count: int, form: int) -> list[Any]:
+    """Do the work of ``read_stream_range`` for one block. A negative ``count`` reads backwards."""
+    start, stop = block.count_below(low), block.count_up_to(high)
+    entries = (
+        block.entries(max(start, stop + count), stop)[::-1]
+        if count < 0
+        else block.entries(start, min(stop, start + count))
+    )
+    if form == AS_REPLIES:
+        return [[id_text(entry_id), pairs] for entry_id, pairs in entries]
+    return [entry_id for entry_id, _ in entries] if form == AS_IDS else entries

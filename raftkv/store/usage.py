@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftkv.fast import ColdValue, MemoryAccounting, weigh
 from raftkv.indexes.fields.vectors import VectorIndex
-from raftkv.store.cold import SPILL_BYTES_MIN, can_spill
+from raftkv.store.cold import RECORD_BYTES_MAX, SPILL_BYTES_MIN, ColdStore, can_spill, paged_bytes
 from raftkv.store.keyspace import Database
 from raftkv.store.memory import ACCOUNTING_BYTES, DEADLINE_BYTES
 from raftkv.store.shared_usage import SharedUsage
@@ -40,8 +40,16 @@ class MemoryUsage:
     An instance becomes stale when the database replaces that ``MemoryAccounting``, as FLUSHDB does.
     """
 
-    def __init__(self, database: Database, seed: int, *, spills: bool = False) -> None:
-        """With ``spills``, the ledger also indexes the values that can move to disk."""
+    def __init__(self, database: Database, seed: int, *, spills: bool = False, pages: bool = False) -> None:
+        """With ``spills``, the ledger also indexes the values that can move to disk. With ``pages``, large collections
+        may move there in parts.
+        """
+        self.pages = pages
+        self.pageable: dict[bytes, int] = {}
+        """The memory that can move into pages, for each collection that has any and does not move whole."""
+        self.pageable_bytes = 0
+        self._fixed: dict[bytes, int] = {}
+        """The memory of each such collection that cannot move."""
         self.database = database
         if database.ledger is None or (spills and not database.ledger.spill_bytes_min):
             database.ledger = MemoryAccounting(seed)
@@ -52,7 +60,7 @@ class MemoryUsage:
         self._slot = 0 if len(self.ledger) < database.size else SLOTS
         """The next hash slot that :meth:`count` will scan for keys that existed before tracking began."""
         self._large: dict[bytes, tuple[int, int]] = {}
-        """The (element count, size in bytes) of each large value when it was last measured."""
+        """The (element count, size in bytes) of each large value when it was last measured, without its pages."""
         self._remeasure_queue: OrderedDict[bytes, None] = OrderedDict()
         self._credit = 0
 
@@ -120,14 +128,24 @@ class MemoryUsage:
             if known is not None:
                 elements, size = known
                 is_same = value is not None and ledger.row(key)[0] and not value_type_of(value).is_scalar
-                if is_same and abs(len(value) - elements) * DRIFT < elements:
-                    self._resize(key, value, size * len(value) // elements)
+                if (
+                    is_same
+                    and self.pages
+                    and key not in self._fixed
+                    and elements <= value_type_of(value).spill_length_max
+                ):
+                    is_same = can_spill(key, value)  # or it would count as pinned until it is measured
+                if is_same and abs((length := self._resident_length(key, value)) - elements) * DRIFT < elements:
+                    fixed = self._fixed.get(key, 0)
+                    self._resize(key, value, fixed + (size - fixed) * length // elements)
                     self._remeasure_queue[key] = None
                     continue
                 del self._large[key]
                 self._remeasure_queue.pop(key, None)
             if value is not None:
                 self._measure(key, value)
+            elif self._fixed:
+                self._forget_pageable(key)
         ledger.changed.clear()
         self.database.sweep_labels(LABELS_SWEPT)
         self._credit = min(self._credit + effort, CREDIT_MAX)
@@ -138,12 +156,18 @@ class MemoryUsage:
 
     def _resize(self, key: bytes, value: Any, size: int) -> None:
         self.ledger.resize(key, size)
-        if self.ledger.spill_bytes_min and not can_spill(key, value):
-            self.ledger.pin(key)
+        if self.ledger.spill_bytes_min:
+            if key in self._fixed:
+                self._set_pageable(key, size - self._fixed[key])
+                self.ledger.pin(key)
+            elif not can_spill(key, value):
+                self.ledger.pin(key)
 
     def _measure(self, key: bytes, value: Any) -> None:
         try:
             size = self.database.weigh(key, value)
+            if self.pages:
+                size = self._without_pages(key, value, size)
         except MemoryError:
             raise
         except Exception:  # noqa: BLE001 -- a value corrupted by a bug must not stop apply; the next snapshot reports it
@@ -151,7 +175,42 @@ class MemoryUsage:
             return
         self._resize(key, value, size)
         if not value_type_of(value).is_scalar and len(value) > SMALL_ELEMENTS_MAX:
-            self._large[key] = len(value), size
+            self._large[key] = self._resident_length(key, value), size
+
+    # ------------------------------------------------------------ pages
+    def _resident_length(self, key: bytes, value: Any) -> int:
+        return len(value) - (value.paged_length if key in self._fixed and paged_bytes(value) else 0)
+
+    def _without_pages(self, key: bytes, value: Any, size: int) -> int:
+        """Decide whether a value of a measured size moves to disk in pages, and return the part that is in memory."""
+        self._forget_pageable(key)
+        is_whole = size <= RECORD_BYTES_MAX and can_spill(key, value) and not paged_bytes(value)
+        if not is_whole and (paged := value_type_of(value).pageable(value)) is not None:
+            size -= paged.paged_bytes
+            self._fixed[key] = min(len(key) + paged.fixed_bytes(), size)
+        return size
+
+    def _set_pageable(self, key: bytes, size: int) -> None:
+        self.pageable_bytes += max(size, 0) - self.pageable.pop(key, 0)
+        if size > 0:
+            self.pageable[key] = size
+
+    def _forget_pageable(self, key: bytes) -> None:
+        if self._fixed.pop(key, None) is not None:
+            self._set_pageable(key, 0)
+
+    def page_out(self, store: ColdStore, key: bytes, wanted: int) -> int:
+        """Call :meth:`Database.page_out`, and account for it. The sizes must be up to date."""
+        freed = self.database.page_out(store, key, wanted)
+        value, size = self.database.stored(key), self.ledger.row(key)[0] - freed
+        if key in self._large and wanted <= freed < self.pageable.get(key, 0) // DRIFT:
+            self._resize(key, value, size)
+            self._large[key], self._remeasure_queue[key] = (self._resident_length(key, value), size), None
+        else:
+            self._measure(key, value)
+        if freed < wanted and key in self._fixed:
+            self._set_pageable(key, 0)
+        return freed
 
 
 class KeyspaceUsage:
@@ -172,12 +231,19 @@ class KeyspaceUsage:
         self._clock = self._clock_ahead = 0
 
     def refresh(
-        self, databases: Sequence[Database], now_ms: int, effort: int = 0, *, spills: bool = False, learns: bool = False
+        self,
+        databases: Sequence[Database],
+        now_ms: int,
+        effort: int = 0,
+        *,
+        spills: bool = False,
+        pages: bool = False,
+        learns: bool = False,
     ) -> None:
         """Update the totals, and use ``now_ms`` as the time of subsequent key accesses.
 
-        ``effort`` is passed to :meth:`MemoryUsage.update_sizes`. Call :meth:`stop` before changing ``spills``. With
-        ``learns``, the ledgers train models for ``allkeys-learned``.
+        ``effort`` is passed to :meth:`MemoryUsage.update_sizes`. Call :meth:`stop` before changing ``spills`` or
+        ``pages``. With ``learns``, the ledgers train models for ``allkeys-learned``.
         """
         usages = self.databases
         known = list(usages.values())
@@ -190,7 +256,12 @@ class KeyspaceUsage:
             if usage is None or usage.ledger is not database.ledger:  # after SWAPDB, FLUSHDB, a snapshot
                 usage = usages[number] = next(
                     (usage for usage in known if usage.ledger is database.ledger), None
-                ) or MemoryUsage(database, self._rng.getrandbits(64), spills=spills and not database.eventual)
+                ) or MemoryUsage(
+                    database,
+                    self._rng.getrandbits(64),
+                    spills=spills and not database.eventual,
+                    pages=pages and not database.eventual,
+                )
                 self._configure(usage)
                 if database.family and not database.is_copy and not usage.complete:  # as after loading a snapshot
                     self._shared = SharedUsage(is_behind=True)
@@ -205,7 +276,7 @@ class KeyspaceUsage:
                 used = usage.used
                 total += used
                 eventual += used * database.eventual
-                spillable += ledger.spillable_bytes + ACCOUNTING_BYTES * ledger.spillable_keys
+                spillable += ledger.spillable_bytes + ACCOUNTING_BYTES * ledger.spillable_keys + usage.pageable_bytes
             if learns or learned:
                 ledger.learns = learns and database.evictable and (ledger.learns or database.size > 0)
         if self._shared is not None or shares:

@@ -8,11 +8,14 @@ https://redis.io/docs/latest/commands/?group=stream
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error, wrong_arity
+from raftkv.commands.held_values import may_be_paged, reply_bytes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.streams.args import (
@@ -44,8 +47,25 @@ def _trim_cost(steps: int, per_entry: int) -> Cost:
     return lambda run: by_size(run) + 100 * run.examined
 
 
-def entries_bytes(stream: Stream, low: Id, high: Id, count: int | None) -> int:
-    """Estimate the memory of a reply with up to ``count`` entries of a range. Those of one block count nothing."""
+def entries_bytes(ctx: Context, stream: Stream, low: Id, high: Id, count: int | None, *, reverse: bool = False) -> int:
+    """Estimate the memory of a reply with up to ``count`` entries of a range."""
+    size = (
+        reply_bytes(stream.bytes_between(low, high, count, reverse=reverse)) if count != 1 and may_be_paged(ctx) else 0
+    )
+    return size + objects_bytes(stream, low, high, count)
+
+
+def require_entries(ctx: Context, stream: Stream, ids: Iterable[Id], size: int = 0) -> int:
+    """Raise LimitError unless the entries with these IDs fit into a reply, beside contents of ``size`` bytes. Return the
+    sum. One entry always fits.
+    """
+    for entry_id in islice(ids, 1, None) if may_be_paged(ctx) else ():
+        ctx.require_memory(reply_bytes(size := size + sum(map(len, stream.get(entry_id) or ()))))
+    return size
+
+
+def objects_bytes(stream: Stream, low: Id, high: Id, count: int | None) -> int:
+    """Like :func:`entries_bytes`, without the contents. The entries of one block count nothing."""
     if (count and count <= BLOCK_ENTRIES) or (most := min(count or len(stream), len(stream))) <= BLOCK_ENTRIES:
         return 0
     entries, fields = stream.estimate_between(low, high)
@@ -158,7 +178,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
         return []
     if count == 0:
         return NIL_ARRAY
-    require_reply(ctx, entries_bytes(stream, low, high, count))
+    require_reply(ctx, entries_bytes(ctx, stream, low, high, count, reverse=reverse))
     return stream.replies_between(low, high, count, reverse=reverse)
 
 

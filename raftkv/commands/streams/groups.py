@@ -11,11 +11,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
+from raftkv.commands.held_values import may_be_paged
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
@@ -31,7 +33,7 @@ from raftkv.commands.streams.args import (
     seen_consumer,
     subcommand_error,
 )
-from raftkv.commands.streams.entries import create_stream, entries_bytes
+from raftkv.commands.streams.entries import create_stream, objects_bytes, require_entries
 from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
@@ -376,6 +378,7 @@ def xclaim(ctx: Context, argv: Argv) -> Reply:
     ids = _parse_ids(argv[5:])
     options = _parse_claim(argv[5 + len(ids) :], ctx.now_ms)
     if len(ids) > 1 and not options.ids_only:  # each mention of an ID gets its own copy of the entry
+        require_entries(ctx, stream, ids)
         repeated = [(stream.get(entry_id) or [], times) for entry_id, times in Counter(ids).items() if times > 1]
         ctx.require_memory(sum([times * (ELEMENT_BYTES + len(part)) for fields, times in repeated for part in fields]))
         ctx.require_elements(len(ids), 2 * PAIR_BYTES)
@@ -434,7 +437,11 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     start = parse_start(argv[5])
     count, ids_only = _parse_autoclaim(argv[6:])
     stream, group = group_at(ctx, argv[1], argv[2])
-    ctx.require_memory(entries_bytes(stream, start, ID_MAX, min(count, len(group) + 1)))
+    ctx.require_memory(objects_bytes(stream, start, ID_MAX, min(count, len(group) + 1)))
+    if may_be_paged(ctx):
+        tried = islice(group.pending(start), min(_ATTEMPTS_FACTOR * count, len(group)))
+        idle = (entry.entry_id for entry in tried if entry.claimable_at_ms(max(idle_ms, 0)) <= ctx.now_ms)
+        require_entries(ctx, stream, islice(idle, count))
     ctx.db.touch(argv[1])
     _begin_claim(ctx, group, argv[3])
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))

@@ -93,7 +93,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     if options:
         limit = count or None
         pending = sum([min(len(group), count or len(group)) for group in stream.groups.values()])
-        require_reply(ctx, entries_bytes(stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
+        require_reply(ctx, entries_bytes(ctx, stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
         groups: list[Reply] = [_full_group(ctx, stream, name, limit) for name in sorted(stream.groups)]
         return info | {b"entries": stream.replies_between(ID_MIN, ID_MAX, limit), b"groups": groups}
     (first,) = stream.replies_between(ID_MIN, ID_MAX, 1) or (None,)
@@ -105,6 +105,8 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
 def _estimate_tree_nodes(_ctx: Context, stream: Stream) -> int:
     """Return the size of Redis' radix tree. That of a long stream is extrapolated."""
     counted = stream.blocks[:_BLOCKS_COUNTED]
+    if stream.paged_bytes:
+        counted = [*map(stream.block_at, range(len(counted)))]
     nodes = _cached_tree_nodes(*[block.first for block in counted])
     return nodes * len(stream.blocks) // len(counted) if counted else nodes
 

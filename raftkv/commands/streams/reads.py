@@ -8,6 +8,7 @@ Semantics and error messages follow Redis 8.8: https://redis.io/docs/latest/comm
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from typing import Final
@@ -15,15 +16,16 @@ from typing import Final
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
+from raftkv.commands.held_values import may_be_paged
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.request_memory import check_growth, new_budget
 from raftkv.commands.streams.args import active_consumer, counter_reply, group_at, parse_id, seen_consumer
-from raftkv.commands.streams.entries import entries_bytes, require_reply
+from raftkv.commands.streams.entries import entries_bytes, objects_bytes, require_entries, require_reply
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.rules import versioned
-from raftkv.store.consumers import UNKNOWN, Consumer, Group
+from raftkv.store.consumers import UNKNOWN, Consumer, Group, PendingEntry
 from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_text
 from raftkv.versions import LATEST, V8
 
@@ -265,7 +267,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     found, size = NamedPairs(), 0
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
-            require_reply(ctx, size := size + entries_bytes(stream, after, ID_MAX, options.count))
+            require_reply(ctx, size := size + entries_bytes(ctx, stream, after, ID_MAX, options.count))
             found.append((key, stream.replies_between(id_after(after) or ID_MAX, ID_MAX, options.count)))
     return found or NIL_ARRAY
 
@@ -349,28 +351,40 @@ def _admit_delivery(ctx: Context, wanted: list[tuple[bytes, Stream, Group, Id]],
         (after == _NEW and not options.no_ack) or options.consumer not in group.consumers for *_, group, after in wanted
     ):
         check_growth(ctx.memory or new_budget(ctx))
-    if not 0 < (options.count or 0) <= BLOCK_ENTRIES:
-        ctx.require_memory(sum([_delivery_bytes(*item[1:], options) for item in wanted]))
+    if (is_paged := may_be_paged(ctx)) or not 0 < (options.count or 0) <= BLOCK_ENTRIES:
+        ctx.require_memory(sum([_delivery_bytes(ctx, *item[1:], options) for item in wanted]))
+    size = 0
+    for _, stream, group, after in wanted if is_paged else ():
+        if after != _NEW and (consumer := group.consumers.get(options.consumer)) is not None:
+            again = group.pending(id_after(after) or ID_MIN, consumer)
+        elif after == _NEW and options.claim_ms is not None:
+            again = _idle(ctx, stream, group, options.claim_ms)
+        else:
+            continue
+        size = require_entries(ctx, stream, (entry.entry_id for entry in islice(again, options.count)), size)
 
 
-def _delivery_bytes(stream: Stream, group: Group, after: Id, options: _Options) -> int:
+def _delivery_bytes(ctx: Context, stream: Stream, group: Group, after: Id, options: _Options) -> int:
     """Estimate the memory of the entries that a consumer gets from one stream."""
-    size = entries_bytes(stream, group.last_id, ID_MAX, options.count) if after == _NEW else 0
+    size = entries_bytes(ctx, stream, group.last_id, ID_MAX, options.count) if after == _NEW else 0
     if len(group) and (after != _NEW or options.claim_ms is not None):
-        size += entries_bytes(stream, ID_MIN, ID_MAX, min(options.count or len(group), len(group)))
+        size += objects_bytes(stream, ID_MIN, ID_MAX, min(options.count or len(group), len(group)))
     return size
+
+
+def _idle(ctx: Context, stream: Stream, group: Group, idle_ms: int) -> Iterator[PendingEntry]:
+    return takewhile(
+        lambda entry: entry.claimable_at_ms(idle_ms) <= ctx.now_ms,
+        group.by_idle_time(stream.__contains__, stream.last_id),
+    )
 
 
 def _claim(ctx: Context, stream: Stream, group: Group, options: _Options, idle_ms: int) -> list[Reply]:
     """Take over the pending entries that have been idle for ``idle_ms``, longest first. Each reply also has the entry's
     idle time and its number of earlier deliveries.
     """
-    idle = takewhile(
-        lambda entry: entry.claimable_at_ms(idle_ms) <= ctx.now_ms,
-        group.by_idle_time(stream.__contains__, stream.last_id),
-    )
     entries: list[Reply] = []
-    for entry_id, _, delivered_ms, count in list(islice(idle, options.count)):
+    for entry_id, _, delivered_ms, count in list(islice(_idle(ctx, stream, group, idle_ms), options.count)):
         group.deliver(entry_id, active_consumer(ctx, group, options.consumer), ctx.now_ms, count + 1)
         idle_reply = max(ctx.now_ms - delivered_ms, 0)
         entries.append([id_text(entry_id), stream.get(entry_id), idle_reply, counter_reply(ctx, count)])

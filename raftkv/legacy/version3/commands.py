@@ -9,7 +9,8 @@ from raftkv.legacy import amends, replaces
 from raftkv.rules import Rule
 from raftkv.store import listpack
 from raftkv.store.slots import SLOTS
-from raftkv.store.stream import _HEAD, _ID, Id, Stream
+from raftkv.store.stream import Id, Stream
+from raftkv.store.stream_blocks import BLOCK_HEAD, ID_PARTS
 from raftkv.store.value_types import streams
 from raftkv.store.value_types.streams.commands import KeylessCommand, with_key
 
@@ -44,10 +45,10 @@ def _restore_commands(steps: list[KeylessCommand], key: bytes, _version: int) ->
 def _append(newer: Rule, ctx: Context, stream: Stream, entry_id: Id, fields: Argv) -> None:
     """An entry 2**63 ms or more after its block's first counted only its flags and strings, which moves the block's end."""
     newer(ctx, stream, entry_id, fields)
-    block = stream.blocks[-1].opened()
-    if _ID.unpack(entry_id)[0] - _ID.unpack(block.first)[0] >= 1 << 63:
+    block = stream.block_at(len(stream.blocks) - 1).opened()
+    if ID_PARTS.unpack(entry_id)[0] - ID_PARTS.unpack(block.first)[0] >= 1 << 63:
         own = tuple(fields[::2]) != block.fields
         counted = listpack.integer_bytes(0) + sum(map(listpack.element_bytes, fields if own else fields[1::2]))
-        _, size, taken, gone = _HEAD.unpack_from(block.rows)
+        _, size, taken, gone = BLOCK_HEAD.unpack_from(block.rows)
         size += counted - block._redis_bytes(entry_id, fields, own=own)
-        _HEAD.pack_into(block.rows, 0, entry_id, size, taken, gone)
+        BLOCK_HEAD.pack_into(block.rows, 0, entry_id, size, taken, gone)

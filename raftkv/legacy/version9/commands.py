@@ -82,7 +82,7 @@ def _restore_cost(run: ExecutedCommand) -> int:
 
 @replaces(info._estimate_tree_nodes)
 def _count_tree_nodes(_ctx: Context, stream: Stream) -> int:
-    return info._tree_nodes([block.first for block in stream.blocks], 0)
+    return info._tree_nodes([block.first for block in stream.each_block()], 0)
 
 
 @replaces(writes.json_merge)

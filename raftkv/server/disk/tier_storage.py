@@ -98,7 +98,7 @@ class TierStorage:
         """Whether a stub, a snapshot loader or a forked child still needs the store."""
         if self.store is None or self.engine is None:
             return False
-        return bool(self.store.count or self.engine.is_held or self._loaders)
+        return bool(not self.store.is_empty or self.engine.is_held or self._loaders)
 
     def close(self) -> None:
         """Drop the store, and delete its files on another thread."""

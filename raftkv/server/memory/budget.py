@@ -37,7 +37,7 @@ from raftkv.store.keyspace import Database
 from raftkv.store.slots import SLOTS
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 from raftkv.util.setting_types import MemoryLimit
-from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, MAXMEMORY, REQUEST_BUDGET, TIERING
+from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, MAXMEMORY, REQUEST_BUDGET, TIERING, VALUE_PIECES
 
 BYTES_PER_STEP: Final = 512 * 1024
 """After ``maxmemory`` is lowered, each log entry evicts this many bytes more than were added, until usage is within the
@@ -142,7 +142,7 @@ class MemoryBudget:
         self.draw_keys: DrawKeys | None = None
         """Replaces the ledger's sampling, which follows key hashes and so differs between processes."""
         self._usage = KeyspaceUsage(rng, self._configure)
-        self._is_indexed = False
+        self._indexed = False, False
         self._peer_limit = 0
         self._now_ms = self._next_search_ms = 0
         self._freeing = 0
@@ -232,13 +232,14 @@ class MemoryBudget:
     def refresh(self, now_ms: int, effort: int = 0) -> None:
         """Bring :attr:`used` up to date, and use ``now_ms`` as the time of subsequent key accesses."""
         usage, tiers, self._now_ms = self._usage, self.tiers, now_ms
-        if tiers != self._is_indexed or not self.accounting_enabled:
-            self._is_indexed = tiers
+        pages = tiers and self._machine.cluster_version in VALUE_PIECES  # earlier snapshots take each value whole
+        if (tiers, pages) != self._indexed or not self.accounting_enabled:
+            self._indexed = tiers, pages
             usage.stop()
         if self.accounting_enabled:
             databases = self._machine.keyspace.with_views(self._views())
             learns = self.settings.maxmemory_policy == LEARNED_POLICY
-            usage.refresh(databases, now_ms, effort, spills=tiers, learns=learns)
+            usage.refresh(databases, now_ms, effort, spills=tiers, pages=pages, learns=learns)
         self.usages, self.complete = usage.databases, usage.complete
         self.used, self.eventual_used, self.spillable_bytes = usage.used, usage.eventual_used, usage.spillable_bytes
         if self.usages and self._machine.keyspace.extensions:
@@ -248,7 +249,7 @@ class MemoryBudget:
             if not (tiers or self.evicts):  # these can make room later, and an estimate must not cost keys
                 self.used += self.owed_bytes()
         if self.cold_store is not None and self.usages:
-            self.used += self.cold_store.key_bytes + self.engine_bytes
+            self.used += self.cold_store.memory + self.engine_bytes
         self.peak = max(self.peak, self.used)
 
     def count_evicted(self, keys: int) -> None:

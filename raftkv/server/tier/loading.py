@@ -9,20 +9,25 @@ from typing import Final
 from raftkv.fast import ColdValue
 from raftkv.machine.machine import StateMachine
 from raftkv.store.cold import ColdStore, in_batches
-from raftkv.store.cold_memory import loaded_bytes
+from raftkv.store.cold_memory import loaded_bytes, loaded_page_bytes
 from raftkv.store.keyspace import Database
+from raftkv.store.pages import Pageable
 from raftkv.store.slots import SLOTS
 
 SLOTS_PER_TURN: Final = 32
 
 
 async def load_back(machine: StateMachine, store: ColdStore) -> None:
-    """Make one pass over the keys, and install every cold value. The disk is read on a thread.
+    """Make one pass over the keys, and load every page and cold value. The latter are read on a thread.
 
     Values that commands move meanwhile may be missed, so repeat this until no stub is left.
     """
-    for database, stubs in _stubs(machine):
-        for batch in in_batches(stubs):
+    for database, slots in _slots(machine):
+        for value in _paged(database, slots) if store.pager.count else ():
+            while value.paged_bytes:
+                value.page_in()
+                await asyncio.sleep(0)
+        for batch in in_batches(_stubs(database, slots)):
             records = await asyncio.to_thread(store.read, [stub for _, stub in batch])
             if database in machine.keyspace.databases:  # a snapshot may have replaced it
                 for (key, stub), record in zip(batch, records, strict=True):
@@ -33,20 +38,26 @@ async def load_back(machine: StateMachine, store: ColdStore) -> None:
 async def loaded_size(machine: StateMachine) -> int:
     """Estimate the memory that the cold values would use."""
     total = 0
-    for _, stubs in _stubs(machine):
-        total += sum([loaded_bytes(stub) for _, stub in stubs])
+    for database, slots in _slots(machine):
+        total += sum([loaded_bytes(stub) for _, stub in _stubs(database, slots)])
+        total += sum(map(loaded_page_bytes, _paged(database, slots)))
         await asyncio.sleep(0)
     return total
 
 
-def _stubs(machine: StateMachine) -> Iterator[tuple[Database, list[tuple[bytes, ColdValue]]]]:
-    """Yield the cold keys and their stubs, a few slots at a time. The data may change between steps."""
+def _stubs(database: Database, slots: range) -> list[tuple[bytes, ColdValue]]:
+    return [pair for slot in slots for pair in database.family_stubs(slot)]
+
+
+def _paged(database: Database, slots: range) -> list[Pageable]:
+    return [value for slot in slots for value in database.family_paged(slot)]
+
+
+def _slots(machine: StateMachine) -> Iterator[tuple[Database, range]]:
+    """Yield the databases, a few slots at a time. The data may change between steps."""
     for number in range(len(machine.keyspace.databases)):
         for first in range(0, SLOTS, SLOTS_PER_TURN):
             database = machine.keyspace.databases[number]
             if not (database.size or database.family):
                 break
-            yield (
-                database,
-                [pair for slot in range(first, first + SLOTS_PER_TURN) for pair in database.family_stubs(slot)],
-            )
+            yield database, range(first, first + SLOTS_PER_TURN)

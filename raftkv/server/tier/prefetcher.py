@@ -84,7 +84,11 @@ class Prefetcher:
             return False
         payload, index, _ = entries[at]
         try:
-            if store.count and payload[0] == REGULAR and not self._install_or_fetch(store, entries, at):
+            if (
+                store.count > store.pager.stubs
+                and payload[0] == REGULAR
+                and not self._install_or_fetch(store, entries, at)
+            ):
                 return False
         except Exception as error:  # noqa: BLE001 -- apply decides whether the entry is at fault
             containment.handle("read", error)

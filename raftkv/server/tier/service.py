@@ -146,7 +146,7 @@ class TierService:
             return
         budget.refresh(int(1000 * self._monotonic()))
         excess = budget.used - budget.tier_limit
-        if excess <= 0 or not budget.spillable_bytes:
+        if excess <= 0 or not (budget.spillable_bytes or (self.store is not None and self.store.pager.has_unwritten)):
             self._backlog, budget.is_disk_full = 0, False
         else:
             backlog = min(excess, self._backlog) if self._backlog is not None and budget.complete else excess
@@ -174,6 +174,8 @@ class TierService:
         self._spiller.value_bytes_max = spill_bytes_max(room, store)
         may_write = not (self._is_stalled or budget.is_disk_full)  # if not, reads must still not fill the memory
         try:
+            if may_write:
+                store.pager.flush()  # the pages that commands have edited
             while wanted > 0 and (freed := self._spiller.spill(budget.usages.values(), wanted, may_write=may_write)):
                 wanted -= freed
         except BlockingIOError:
@@ -252,7 +254,7 @@ class TierService:
             finished, self._loading = self._loading, None
             finished.result()
         if self.storage.is_in_use:
-            if store.count:
+            if not store.is_empty:
                 self._loading = self._loop.create_task(load_back(self._machine, store))
         elif not self._budget.tier_limit and self._monotonic() >= self._keep_until:
             self.storage.close()
@@ -273,14 +275,14 @@ class TierService:
     # ------------------------------------------------------------ reports
     def stats(self) -> TierStats:
         budget, store, engine = self._budget, self.storage.store, self.storage.engine
-        if store is None or engine is None or not (self.enabled or store.count):
+        if store is None or engine is None or (store.is_empty and not self.enabled):
             return TierStats(enabled=self.enabled, state="on" if self.enabled else "off")
         return TierStats(
             enabled=self.enabled,
             state="on" if self.enabled else "loading",
             hot_bytes=budget.spillable_bytes,
             pinned_bytes=budget.pinned,
-            cold_keys=store.count - sum(usage.ledger.stubs for usage in budget.usages.values()),
+            cold_keys=store.count - store.pager.stubs - sum(usage.ledger.stubs for usage in budget.usages.values()),
             cold_bytes=budget.cold_bytes,
             disk_bytes=engine.disk_bytes,
             engine_memory_bytes=engine.memory_bytes,

@@ -97,7 +97,7 @@ class TierSwitch:
                 return f"{me} cannot open its disk tier: {getattr(error, 'strerror', None) or error}"
             return ""
         store = self._service.store
-        if store is None or not (budget.tiers or store.count):
+        if store is None or (store.is_empty and not budget.tiers):
             return ""
         needed = budget.used - budget.engine_bytes + await loaded_size(self._machine)
         limit = MemoryLimit.in_bytes(after.maxmemory, budget.available)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from raftkv.errors import LimitError
@@ -137,13 +138,4 @@ class ColdLoads:
                 del self._sizes[database, key]
                 unused[database].append(key)
         for database, keys in unused.items():
-            while True:
-                try:
-                    database.spill(store, keys)
-                except BlockingIOError:
-                    if store.wait is not None:
-                        store.wait()
-                        continue
-                except OSError:
-                    pass  # the values stay in memory, and the tier meets and reports the error when it next spills
-                break
+            store.try_writing(partial(database.spill, store, keys))

@@ -7,9 +7,11 @@ from itertools import chain
 from typing import Any
 
 from raftkv.fast import ColdValue, KeyTable, holds_cold_values
-from raftkv.store.cold import ColdStore, matches, pack, read_through
+from raftkv.store.cold import ColdStore, matches, pack, paged_bytes, read_through
 from raftkv.store.database.sharing import SharingTables
+from raftkv.store.pages import Pageable
 from raftkv.store.slots import key_slot
+from raftkv.store.value_types.registry import value_type_of
 
 
 class TieredTables(SharingTables):
@@ -60,6 +62,29 @@ class TieredTables(SharingTables):
                 if holder.ledger is not None:
                     holder.ledger.forget(key)
         return len(stubs)
+
+    def page_out(self, store: ColdStore, key: bytes, wanted: int) -> int:
+        """Move about ``wanted`` bytes of a collection into pages, and return the memory freed. See :attr:`may_page`."""
+        if (paged := value_type_of(self.stored(key)).pageable(self.stored(key))) is None:
+            return 0
+        if paged is not self.stored(key):
+            self._replace_everywhere(key, self.stored(key), paged)
+        freed = paged.page_out(store.pager, wanted)
+        if freed and self.ledger is not None:
+            self.ledger.pin(key)  # it no longer moves whole
+        return freed
+
+    @property
+    def may_page(self) -> bool:
+        """Whether elements may move between memory and pages now. An undo log refers to where they are."""
+        return self._keyspace.savepoint is None
+
+    def family_paged(self, slot: int) -> list[Pageable]:
+        """Like :meth:`family_stubs`, for the collections that have pages."""
+        if self.family and self.family[0] is not self:
+            return []
+        values = chain.from_iterable(map(KeyTable.values, self.held_buckets(slot)))
+        return [*{id(value): value for value in values if paged_bytes(value)}.values()]
 
     def install(self, key: bytes, stub: ColdValue, value: Any) -> bool:
         """Replace ``stub`` by the value that was read for it. Return False if ``key`` no longer holds that stub.

@@ -62,7 +62,11 @@ def write_string(string: Part) -> Iterator[bytes]:
 
 def write_strings(strings: Iterable[bytes | float], count: int) -> Iterator[bytes]:
     """Encode an element count, followed by each string with its length. A float is a binary score."""
-    yield length(count)
+    return chain([length(count)], encode_strings(strings))
+
+
+def encode_strings(strings: Iterable[bytes | float]) -> Iterator[bytes]:
+    """Like :func:`write_strings`, without the count."""
     rest = iter(strings)
     while chunk := [*islice(rest, CHUNK_PARTS)]:
         if (encoded := encode_rdb_items(chunk, _JOINED_BYTES_MAX)) is not None:

@@ -7,39 +7,46 @@ built-in ``sum`` rounds differently from Python 3.12 on.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from itertools import filterfalse, pairwise
+from array import array
+from collections.abc import Callable, Iterator
+from itertools import chain, filterfalse, pairwise
 from typing import Final
 
+from raftkv.store.timeseries.bucket_values import Items, derived, points_between, values_between
 from raftkv.store.timeseries.samples import Sample, Samples
 
 _SCALE: Final = 2.0**64
 
 
-def _total(values: Sequence[float]) -> float:
+def _scaled(values: Items[float]) -> Items[float]:
+    return derived(values, lambda: (value / _SCALE for value in values))
+
+
+def _total(values: Items[float]) -> float:
     try:
         return math.fsum(values)
     except OverflowError:  # a partial sum is too large, which the result need not be
-        return _total([value / _SCALE for value in values]) * _SCALE
+        return _total(_scaled(values)) * _SCALE
     except ValueError:  # infinities of both signs
         return math.nan
 
 
-def _mean(values: Sequence[float]) -> float:
+def _mean(values: Items[float]) -> float:
     total = _total(values)
     if math.isinf(total):
-        return _total([value / _SCALE for value in values]) / len(values) * _SCALE
+        return _total(_scaled(values)) / len(values) * _SCALE
     return total / len(values)
 
 
-def _variance(values: Sequence[float], correction: int) -> float:
+def _variance(values: Items[float], correction: int) -> float:
     if len(values) == 1:
         return 0.0
     mean = _mean(values)
-    return _total([(offset := value - mean) * offset for value in values]) / (len(values) - correction)
+    squares = derived(values, lambda: ((offset := value - mean) * offset for value in values))
+    return _total(squares) / (len(values) - correction)
 
 
-REDUCERS: Final[dict[str, Callable[[Sequence[float]], float]]] = {
+REDUCERS: Final[dict[str, Callable[[Items[float]], float]]] = {
     "avg": _mean,
     "sum": _total,
     "min": min,
@@ -63,13 +70,13 @@ def bucket_start(timestamp: int, duration: int, alignment: int) -> int:
     return timestamp - (timestamp - alignment) % duration
 
 
-def reduce_values(name: str, values: Sequence[float]) -> float | None:
+def reduce_values(name: str, values: Items[float]) -> float | None:
     """Apply an aggregator other than ``twa``. Return None if there is no value of the kind that it looks at."""
     if name == "countall":
         return float(len(values)) or None
-    numbers = [*values]
+    numbers = values.tolist() if type(values) is array else values
     if math.isnan(sum(numbers)):  # true if any value is NaN, however the sum is rounded
-        numbers = [*filterfalse(math.isnan, numbers)]
+        numbers = derived(values, lambda: filterfalse(math.isnan, values))
     if name == "countnan":
         return float(len(values) - len(numbers)) or None
     return REDUCERS[name](numbers) if numbers else None
@@ -80,13 +87,10 @@ def aggregate(name: str, samples: Samples, start: int, stop: int, last: int) -> 
 
     ``stop`` is where the bucket's time ends: ``last + 1``, or ``last`` if the end of a query cuts the bucket short.
     """
-    times, values = samples.between(start, last)
     if name != "twa":
-        result = reduce_values(name, values)
+        result = reduce_values(name, values_between(samples, start, last))
     else:
-        points = [*zip(times, values, strict=True)]
-        if math.isnan(sum(values)):
-            points = [point for point in points if not math.isnan(point[1])]
+        points = points_between(samples, start, last)
         result = _time_weighted(points, samples.before(start), samples.after(last), start, stop) if points else None
     return math.nan if result is not None and math.isnan(result) else result  # processors differ in the sign of NaN
 
@@ -107,13 +111,18 @@ def _interpolate(left: Sample, right: Sample, timestamp: int) -> float:
     return left[1] + (right[1] - left[1]) * (timestamp - left[0]) / (right[0] - left[0])
 
 
-def _time_weighted(points: list[Sample], before: Sample | None, after: Sample | None, start: int, stop: int) -> float:
+def _time_weighted(points: Items[Sample], before: Sample | None, after: Sample | None, start: int, stop: int) -> float:
     """Return the mean of the line through the points. It extends to each edge of the bucket that has a neighbour."""
-    if before is not None and not math.isnan(before[1]) and start < points[0][0]:
-        points.insert(0, (start, _interpolate(before, points[0], start)))
-    if after is not None and not math.isnan(after[1]) and stop > points[-1][0]:
-        points.append((stop, _interpolate(points[-1], after, stop)))
-    if len(points) == 1:
-        return points[0][1]
-    areas = [(left * 0.5 + right * 0.5) * (end - begin) for (begin, left), (end, right) in pairwise(points)]
-    return _total(areas) / (points[-1][0] - points[0][0])
+    first, last, head, tail = points[0], points[-1], [], []
+    if before is not None and not math.isnan(before[1]) and start < first[0]:
+        head.append(first := (start, _interpolate(before, first, start)))
+    if after is not None and not math.isnan(after[1]) and stop > last[0]:
+        tail.append(last := (stop, _interpolate(last, after, stop)))
+    if first[0] == last[0]:
+        return first[1]
+
+    def areas() -> Iterator[float]:
+        for (begin, left), (end, right) in pairwise(chain(head, points, tail)):
+            yield (left * 0.5 + right * 0.5) * (end - begin)
+
+    return _total(derived(points, areas)) / (last[0] - first[0])

@@ -7,13 +7,14 @@ some of them, and others may be older than the rule.
 from __future__ import annotations
 
 import math
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
 from raftkv.store.timeseries.aggregation import reduce_values
+from raftkv.store.timeseries.bucket_values import Items, derived, points_between, values_between
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Samples
 
 NAN_COUNTERS: Final = ("countnan", "countall")
@@ -52,11 +53,10 @@ class PartialBucket(msgspec.Struct, frozen=True, array_like=True, gc=False, forb
 
     def aggregate(self, name: str, samples: Samples, stop: int) -> float | None:
         """Aggregate this and the later samples before ``stop``, or return None if the bucket is empty."""
-        later = samples.between(self.until + 1, stop - 1)
         if name.startswith("count"):
-            return self.count + (reduce_values(name, later[1]) or 0.0) or None
-        points = [point for point in zip(*later, strict=True) if not math.isnan(point[1])]
-        values = [value for _, value in points]
+            return self.count + (reduce_values(name, values_between(samples, self.until + 1, stop - 1)) or 0.0) or None
+        points = points_between(samples, self.until + 1, stop - 1)
+        values = derived(points, lambda: (value for _, value in points))
         if not (self.count or values):
             return None
         if name == "twa":
@@ -64,10 +64,10 @@ class PartialBucket(msgspec.Struct, frozen=True, array_like=True, gc=False, forb
         elif self.count and name.startswith(("avg", "std", "var")):
             result = self._moment(name, values)
         else:
-            return _canonical(reduce_values(name, [*self.numbers, *values]))
+            return _canonical(reduce_values(name, derived(values, lambda: chain(self.numbers, values))))
         return _canonical(result)
 
-    def _moment(self, name: str, values: list[float]) -> float:
+    def _moment(self, name: str, values: Items[float]) -> float:
         """Continue Welford's algorithm."""
         count, mean, squares = self.count, self.numbers[0], self.numbers[-1]
         for value in values:
@@ -80,17 +80,17 @@ class PartialBucket(msgspec.Struct, frozen=True, array_like=True, gc=False, forb
         variance = squares / (count - name.endswith(".s")) if count > 1 else 0.0
         return math.sqrt(abs(variance)) if name.startswith("std") else variance
 
-    def _time_weighted(self, points: list[tuple[int, float]], after: tuple[int, float] | None, stop: int) -> float:
-        area = span = 0.0
+    def _time_weighted(self, points: Items[tuple[int, float]], after: tuple[int, float] | None, stop: int) -> float:
+        area, span, head, tail = 0.0, 0.0, [], []
         if self.count:
             area, span, value = self.numbers
-            points.insert(0, (self.until, value))
-        last = points[-1]
+            head.append((self.until, value))
+        last = points[-1] if points else head[0]
         if after is not None and not math.isnan(after[1]):
-            points.append((stop, last[1] + (after[1] - last[1]) * (stop - last[0]) / (after[0] - last[0])))
-        for left, right in pairwise(points):
+            tail.append((stop, last[1] + (after[1] - last[1]) * (stop - last[0]) / (after[0] - last[0])))
+        for left, right in pairwise(chain(head, points, tail)):
             area += (left[1] / 2 + right[1] / 2) * (right[0] - left[0])
-        span += points[-1][0] - points[0][0]
+        span += (stop if tail else last[0]) - (self.until if head else points[0][0])
         return area / span if span else last[1]
 
 

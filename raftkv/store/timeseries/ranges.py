@@ -10,8 +10,10 @@ from itertools import islice
 from operator import neg
 from typing import Any, Final, TypeAlias
 
+from raftkv.errors import InvariantError
 from raftkv.rules import versioned
 from raftkv.store.timeseries.aggregation import aggregate, bucket_start, fill_empty, reduce_values
+from raftkv.store.timeseries.bucket_values import Items, values_between
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES, TIMESTAMP_MAX, Columns, Sample, Samples
 from raftkv.store.timeseries.series import TimeSeries
 from raftkv.work import SERIES_RESULTS, SERIES_SAMPLES, Payer, WorkBudget
@@ -153,7 +155,7 @@ def _buckets(query: RangeQuery, samples: Samples, first: int, work: QueryWork) -
         yield _reported_time(query, start), *results
 
 
-def _values_by_bucket(query: RangeQuery, samples: Samples, first: int) -> Iterator[tuple[int, array[float]]]:
+def _values_by_bucket(query: RangeQuery, samples: Samples, first: int) -> Iterator[tuple[int, Items[float]]]:
     """Yield the start and the values, oldest first, of each bucket that has samples in the range."""
     step, duration = -1 if query.reverse else 1, query.duration
     current, held = 0, array("d")
@@ -169,6 +171,9 @@ def _values_by_bucket(query: RangeQuery, samples: Samples, first: int) -> Iterat
             )
             held += values[at:end]
             current, at = start, end
+        if len(held) > SERIES_SAMPLES.units:  # the query fails at this bucket, which may be larger than memory
+            yield current, values_between(samples, max(current, first), min(current + duration - 1, query.last))
+            raise InvariantError("a query has gone on beyond its limit of samples")
     if held:
         yield current, held[::step]
 

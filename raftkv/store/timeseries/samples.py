@@ -1,7 +1,7 @@
 """The samples of a time series, ordered by timestamp, at 16 bytes each.
 
 Samples are held in chunks, so that an insertion or a deletion moves at most one chunk. The chunk boundaries depend on a
-replica's history, and no result may reveal them.
+replica's history, and no result may reveal them. With tiering, the oldest chunks may be on disk, but never the last.
 """
 
 from __future__ import annotations
@@ -9,10 +9,13 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import chain
 from sys import getsizeof
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects
+from raftkv.store.pages import PAGE_BYTES, Pager, read_pages
+from raftkv.store.timeseries.paged_column import PagedColumn
 from raftkv.util.undo import Journaled, UndoLog
 
 Sample: TypeAlias = tuple[int, float]
@@ -20,8 +23,10 @@ Columns: TypeAlias = "tuple[array[int], array[float]]"
 """Timestamps in ascending order, and their values."""
 
 CHUNK_SAMPLES: Final = 1024
-"""The most samples in a chunk. ``fast/timeseries.c`` has the same number."""
+"""The most samples that are appended to a chunk. ``fast/timeseries.c`` has the same number."""
 SAMPLE_BYTES: Final = 16
+_PAGED_SAMPLES_MAX: Final = 400_000_000
+"""A column of the packed form holds at most 2**29 samples."""
 TIMESTAMP_MAX: Final = 2**63 - 1
 
 
@@ -32,12 +37,13 @@ class Samples(Journaled):
     lengths. Other edits are made to copies of the lists and the chunk, and ``_before`` has the ``id`` of each copy.
     """
 
-    __slots__ = ("_sealed", "_starts", "chunks")
+    __slots__ = ("_sealed", "_starts", "chunks", "paged_length")
 
     def __init__(self, columns: Columns | None = None) -> None:
         super().__init__()
-        self.chunks: list[Columns] = []
-        """No chunk is empty. The last may be appended to directly while it has room."""
+        self.paged_length = 0
+        self.chunks: list[tuple[Any, Any]] = []
+        """Pairs of arrays, or of :class:`PagedColumn`. No chunk is empty. The last may be appended to directly while it has room."""
         if columns is not None:
             times, values = columns
             cuts = range(0, len(times), CHUNK_SAMPLES)
@@ -52,10 +58,10 @@ class Samples(Journaled):
     @property
     def memory(self) -> int:
         """The bytes used in this process, extrapolated from a few chunks."""
-        chunks = self.chunks
+        chunks = self.chunks[self._paged_chunks() :] if self.paged_length else self.chunks
         inner = chunks[1 : -1 : len(chunks) // 16 + 1]
         size = _measure(chunks[:1] + chunks[1:][-1:]) + _measure(inner) * (len(chunks) - 2) // (len(inner) or 1)
-        return size + measure_objects((self, chunks, self._starts))
+        return size + measure_objects((self, self.chunks, self._starts)) + SAMPLE_BYTES * self.paged_length
 
     # ------------------------------------------------------------ reading
     def newest(self) -> Sample | None:
@@ -106,6 +112,20 @@ class Samples(Journaled):
         for number, start, stop in self._spans(first, last, step):
             times, values = self.chunks[number]
             yield times[start:stop][::step], values[start:stop][::step]
+
+    def column(self, number: int) -> Iterator[array[Any]]:
+        """Return copies of all timestamps (0) or values (1), a chunk at a time. More may be paged out meanwhile."""
+        columns, paged = [chunk[number] for chunk in self.chunks], self._paged_chunks()
+        records = chain(read_pages(columns[:paged]), columns[paged:])
+        return (array("qd"[number], record) for record in records)
+
+    def copy(self, first: int) -> Samples:
+        """Return an independent copy of the samples from ``first`` on."""
+        copy, paged = Samples(), self._paged_chunks()
+        copy.chunks = self.chunks[:paged] + [(times[:], values[:]) for times, values in self.chunks[paged:]]
+        copy._starts, copy._sealed, copy.paged_length = self._starts[:], self._sealed, self.paged_length
+        copy.delete(0, first - 1)
+        return copy
 
     def followed_by(self, sample: Sample) -> Samples:
         """Return these samples and a later one. The result shares the chunks, so neither may change while it is used."""
@@ -168,6 +188,9 @@ class Samples(Journaled):
             self._starts.append(timestamp)
             return
         number = max(bisect_right(self._starts, timestamp) - 1, 0)
+        if type(column := chunks[number][0]) is PagedColumn:
+            self._put_paged(number, column.pager, timestamp, value)
+            return
         if self._before is not None and timestamp <= chunks[-1][0][-1]:
             self._unshare_chunk(number)
             chunks = self.chunks
@@ -203,15 +226,78 @@ class Samples(Journaled):
         kept = []
         for number, start, stop in spans:
             times, values = self.chunks[number]
+            is_paged = type(times) is PagedColumn
+            self.paged_length -= is_paged * (stop - start)
             if stop - start < len(times):
-                kept.append((times[:start] + times[stop:], values[:start] + values[stop:]))
+                rest = times[:start] + times[stop:], values[:start] + values[stop:]
+                kept.append(_paged(times.pager, rest) if is_paged else rest)
         changed = slice(spans[0][0], spans[-1][0] + 1)
         self._unshare_lists()
         self.chunks[changed] = kept
         self._starts[changed] = [times[0] for times, _ in kept]
         self._sealed = count - len(self.chunks[-1][0]) if self.chunks else 0
-        if self.chunks and changed.start == len(self.chunks):  # an earlier chunk is now open to appends
+        if self.chunks and type(self.chunks[-1][0]) is PagedColumn:
+            self.page_in()
+        elif self.chunks and changed.start == len(self.chunks):  # an earlier chunk is now open to appends
             self._unshare_chunk(-1)
+
+    # ------------------------------------------------------------ pages
+    @classmethod
+    def of_chunks(cls, chunks: list[tuple[Any, Any]]) -> Samples:
+        """Take chunks that are all arrays, or all paged."""
+        samples = cls()
+        samples.chunks, samples._starts = chunks, [times[0] for times, _ in chunks]
+        samples._sealed = sum([len(times) for times, _ in chunks[:-1]])
+        if chunks and type(chunks[0][0]) is PagedColumn:
+            samples.paged_length = len(samples)
+            samples.page_in()
+        return samples
+
+    def _paged_chunks(self) -> int:
+        return bisect_left(self.chunks, True, key=lambda chunk: type(chunk[0]) is array) if self.paged_length else 0
+
+    def _put_paged(self, number: int, pager: Pager, timestamp: int, value: float) -> None:
+        times, values = (column[:] for column in self.chunks[number])
+        start, stop = bisect_left(times, timestamp), bisect_right(times, timestamp)
+        times[start:stop], values[start:stop] = array("q", [timestamp]), array("d", [value])
+        half = len(times) // 2
+        cuts = [slice(half), slice(half, None)] if half * times.itemsize > pager.page_bytes else [slice(None)]
+        self._replace(number, number + 1, [_paged(pager, (times[cut], values[cut])) for cut in cuts])
+        self.paged_length += start == stop
+        self._sealed += start == stop
+
+    def _replace(self, start: int, stop: int, chunks: list[tuple[Any, Any]]) -> None:
+        self._unshare_lists()
+        self.chunks[start:stop], self._starts[start:stop] = chunks, [times[0] for times, _ in chunks]
+
+    def fixed_bytes(self) -> int:
+        is_full = self.paged_length >= _PAGED_SAMPLES_MAX
+        return self.memory if is_full else 3 * PAGE_BYTES + measure_objects((self.chunks, self._starts))
+
+    def page_out(self, pager: Pager, wanted: int) -> int:
+        start = stop = self._paged_chunks()
+        times, values, paged, freed = array("q"), array("d"), [], 0
+        for number in range(start, len(self.chunks) - 1) if self.paged_length < _PAGED_SAMPLES_MAX else ():
+            times += self.chunks[number][0]
+            values += self.chunks[number][1]
+            if len(times) * times.itemsize >= pager.page_bytes:
+                paged.append(_paged(pager, (times, values)))
+                stop, freed = number + 1, freed + SAMPLE_BYTES * len(times)
+                del times[:], values[:]
+                if freed >= wanted:
+                    break
+        self._replace(start, stop, paged)
+        self.paged_length += freed // SAMPLE_BYTES
+        return freed
+
+    def page_in(self) -> None:
+        times, values = self.chunks[number := self._paged_chunks() - 1]
+        self._replace(number, number + 1, [(times[:], values[:])])
+        self.paged_length -= len(times)
+
+
+def _paged(pager: Pager, columns: Columns) -> tuple[Any, Any]:
+    return PagedColumn(pager, columns[0]), PagedColumn(pager, columns[1])
 
 
 def _measure(chunks: list[Columns]) -> int:

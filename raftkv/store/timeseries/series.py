@@ -10,21 +10,23 @@ from __future__ import annotations
 import math
 import sys
 from array import array
-from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from operator import lt
-from typing import Annotated, Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta, Raw
 from msgspec.structs import astuple
 
 from raftkv.serialization import encode_msgpack
+from raftkv.store.pages import Pager, PagerIfFull
+from raftkv.store.parts import little_endian
 from raftkv.store.pieces import Joining
 from raftkv.store.timeseries.aggregation import AGGREGATORS, bucket_start
+from raftkv.store.timeseries.paged_column import PagedColumn
 from raftkv.store.timeseries.partial_bucket import NAN_COUNTERS, PartialBucket
-from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Columns, Samples
+from raftkv.store.timeseries.samples import CHUNK_SAMPLES, SAMPLE_BYTES, TIMESTAMP_MAX, Columns, Samples
 from raftkv.util.undo import Journaled, UndoLog
 
 T = TypeVar("T")
@@ -172,7 +174,30 @@ class TimeSeries(Journaled):
 
     def copy(self) -> TimeSeries:
         """Return a copy without compaction rules, as COPY makes it."""
-        return TimeSeries(self.settings, Samples(self.samples.between(self.oldest_visible, TIMESTAMP_MAX)))
+        return TimeSeries(self.settings, self.samples.copy(self.oldest_visible))
+
+    def clone(self) -> TimeSeries:
+        """Return a copy with the rules and the hidden samples."""
+        series = TimeSeries(self.settings, self.samples.copy(0))
+        series.source, series.rules = self.source, self.rules
+        return series
+
+    @property
+    def paged_length(self) -> int:
+        return self.samples.paged_length
+
+    @property
+    def paged_bytes(self) -> int:
+        return SAMPLE_BYTES * self.samples.paged_length
+
+    def fixed_bytes(self) -> int:
+        return self.samples.fixed_bytes()
+
+    def page_out(self, pager: Pager, wanted: int) -> int:
+        return self.samples.page_out(pager, wanted)
+
+    def page_in(self) -> None:
+        self.samples.page_in()
 
     def pack(self) -> bytes:
         """Serialize the series as MessagePack, with the samples as two little-endian columns."""
@@ -182,25 +207,29 @@ class TimeSeries(Journaled):
         rules = [rule if rule.partial is not None else astuple(rule)[:-1] for rule in self.rules]
         return encode_msgpack((self.settings, self.source, rules, times, values))
 
+    def packed_size(self) -> int:
+        column = len(self) * SAMPLE_BYTES // 2
+        return len(next(self.split())) + 2 * (len(_binary_header(column)) + column)
+
     def split(self) -> Iterator[bytes]:
         """Yield :meth:`pack` in pieces: all but the columns, and for each column its header, chunks and an empty piece."""
         yield self._pack(b"", b"").removesuffix(2 * _binary_header(0))
-        for column in (0, 1):
+        for column in (self.samples.column(0), self.samples.column(1)):
             yield _binary_header(len(self) * SAMPLE_BYTES // 2)
-            yield from (pack_columns(chunk)[column] for chunk in self.samples.walk(0, TIMESTAMP_MAX, reverse=False))
+            yield from map(little_endian, column)
             yield b""
 
     @classmethod
-    def join(cls) -> Joining[TimeSeries]:
+    def join(cls, pager_if_full: PagerIfFull = lambda _size: None) -> Joining[TimeSeries]:
         """Build a series from the output of :meth:`split`."""
-        series, times = cls.unpack((yield) + 2 * _binary_header(0)), deque[bytes]()
+        series = cls.unpack((yield) + 2 * _binary_header(0))
         header = yield
-        while chunk := (yield):
-            times.append(chunk)
+        pager = pager_if_full(2 * int.from_bytes(header[1:]))
+        times = yield from _join_column("q", pager)
         yield
-        while chunk := (yield):
-            series.samples.extend(unpack_columns(times.popleft(), chunk))
-        if header != _binary_header(len(series) * SAMPLE_BYTES // 2):
+        values = yield from _join_column("d", pager)
+        series.samples = Samples.of_chunks([*zip(times, values, strict=True)])
+        if header != _binary_header(len(series) * SAMPLE_BYTES // 2) or len(series) != sum(map(len, values)):
             raise ValueError("a time series is malformed")
         return series
 
@@ -227,6 +256,19 @@ class TimeSeries(Journaled):
             and (self.source is None or not self.rules)
             and math.isfinite(self.settings.ignore_difference)
         )
+
+
+def _join_column(typecode: str, pager: Pager | None) -> Joining[list[Any]]:
+    """Return the chunks of one column, which are paged if there is a ``pager``."""
+    chunks, rest, piece = list[Any](), array(typecode), None
+    length = CHUNK_SAMPLES if pager is None else max(pager.page_bytes // rest.itemsize, 1)
+    while piece != b"":
+        rest.frombytes(piece := (yield))
+        while len(rest) >= (length if piece else 1):
+            chunk, rest = rest[:length], rest[length:]
+            _swap_if_big_endian(chunk)
+            chunks.append(chunk if pager is None else PagedColumn(pager, chunk))
+    return chunks
 
 
 def _binary_header(size: int) -> bytes:
@@ -286,7 +328,6 @@ def _decode(raw: bytes, form: type[T]) -> T:
         raise ValueError("a time series is malformed") from error
 
 
-def _swap_if_big_endian(times: array[int], values: array[float]) -> None:
-    if sys.byteorder == "big":
-        times.byteswap()
-        values.byteswap()
+def _swap_if_big_endian(*columns: array[Any]) -> None:
+    for column in columns if sys.byteorder == "big" else ():
+        column.byteswap()

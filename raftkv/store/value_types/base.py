@@ -21,7 +21,8 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from raftkv.errors import CommandError, LimitError, RaftKVError
 from raftkv.fast import ContainerBuilder, pack_container, pack_parts, split_container, unpack_container
-from raftkv.store.pieces import LARGE_BYTES, PIECE_BYTES, Joining, Part
+from raftkv.store.pages import Pageable, PagerIfFull
+from raftkv.store.pieces import LARGE_BYTES, PIECE_BYTES, Joining, Part, hash_generated
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.util.undo import UndoLog, take_attributes
 from raftkv.versions import V1
@@ -76,6 +77,8 @@ class ValueType(ABC, Generic[T]):
     """The name that TYPE reports. Two representations of the same Redis type may share it."""
     value_class: ClassVar[type[Any]]
     """The class of the values. Instances of its direct subclasses, which eventual databases use, count too."""
+    other_classes: ClassVar[tuple[type[Any], ...]] = ()
+    """Classes with the same interface, which a replica may use instead."""
     is_scalar: ClassVar[bool] = False
     """Whether a value is a single element rather than a container. Measuring a scalar must take constant time."""
     has_links: ClassVar[bool] = False
@@ -192,9 +195,28 @@ class ValueType(ABC, Generic[T]):
         """Return the byte strings to hash. Override this if equal values may be packed differently, or can be large."""
         return [self.pack(value)]
 
+    def digest(self, value: T, /) -> bytes:
+        """Return the 16-byte hash of :meth:`digest_parts`."""
+        return hash_generated(self.digest_parts, value)
+
+    # ------------------------------------------------------------ tiering
+    def pageable(self, _value: T, /) -> Pageable | None:
+        """Return the form of a value that can move to disk in pages, if the type has one. If that is not the value itself,
+        it takes the value's place before any elements move.
+        """
+        return None
+
+    def paged_bytes(self, _value: T, /) -> int:
+        """Return the part of :meth:`measure_memory` that is on disk."""
+        return 0
+
+    def join_paged(self, _pager: PagerIfFull, /) -> Joining[Any] | None:
+        """Like :meth:`join`, for a value that may not fit into memory. None if the type has no pages."""
+        return None
+
     spill_length_max: ClassVar[int] = 10_000
-    """The largest ``len`` at which a value may move to disk (:mod:`raftkv.store.cold`), or -1 for never. A value is
-    packed and unpacked whole, which should not take much longer than ten milliseconds.
+    """The largest ``len`` at which a value may move to disk whole (:mod:`raftkv.store.cold`), or -1 for never.
+    Packing or unpacking it should not take much longer than ten milliseconds.
     """
 
     # ------------------------------------------------------------ deterministic sizes (see raftkv.store.sizes)
@@ -228,7 +250,9 @@ class ValueType(ABC, Generic[T]):
     # ------------------------------------------------------------ actual memory use (see raftkv.store.memory)
     @abstractmethod
     def measure_memory(self, value: T, samples: int, /) -> int:
-        """Return the bytes that a value uses in this process, extrapolated from ``samples`` elements (0 for all)."""
+        """Return the bytes that a value uses in this process, extrapolated from ``samples`` elements (0 for all). Its pages
+        count as if they were in memory.
+        """
 
     # ------------------------------------------------------------ elements
     @abstractmethod

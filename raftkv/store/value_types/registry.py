@@ -66,7 +66,8 @@ def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, 
 
     Each is (table, description of the key, key, value). An example description is ``"RDB type"``.
     """
-    yield BY_CLASS, "class", value_type.value_class, value_type
+    for value_class in (value_type.value_class, *value_type.other_classes):
+        yield BY_CLASS, "class", value_class, value_type
     yield BY_NUMBER, "number", value_type.number, value_type
     if type(value_type).index is not ValueType.index:
         yield INDEXED_CLASSES, "class", value_type.value_class, value_type

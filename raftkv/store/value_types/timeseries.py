@@ -7,7 +7,8 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from raftkv.fast.plain_accounting import measure_objects
-from raftkv.store.pieces import LARGE_BYTES, Joining, Part, joined
+from raftkv.store.pages import PagerIfFull
+from raftkv.store.pieces import LARGE_BYTES, Joining, LongPart, Part
 from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.primitives import (
     MODULE,
@@ -90,7 +91,7 @@ class TimeSeriesType(ValueType[TimeSeries]):
         return _CLUSTER_VERSIONS[value.layout]
 
     def clone(self, value: TimeSeries, /) -> TimeSeries:
-        return TimeSeries.unpack(value.pack())  # a copy lacks the rules and the hidden samples
+        return value.clone()
 
     def save(self, value: TimeSeries, log: UndoLog, /) -> bool:
         return value.save(log)
@@ -121,11 +122,21 @@ class TimeSeriesType(ValueType[TimeSeries]):
     def join(self) -> Joining[TimeSeries]:
         return TimeSeries.join()
 
+    def pageable(self, value: TimeSeries, /) -> TimeSeries:
+        return value
+
+    def paged_bytes(self, value: TimeSeries, /) -> int:
+        return value.paged_bytes
+
+    def join_paged(self, pager_if_full: PagerIfFull, /) -> Joining[TimeSeries]:
+        return TimeSeries.join(pager_if_full)
+
     def digest_parts(self, value: TimeSeries, /) -> list[Part]:
         return [self._packed(value)]
 
     def _packed(self, value: TimeSeries) -> Part:
-        return joined(value.split) if self.is_large(value) else value.pack()
+        is_long = self.is_large(value) and value.packed_size() > LARGE_BYTES
+        return LongPart(value.packed_size(), value.split) if is_long else value.pack()
 
     def element_bytes(self, value: TimeSeries, /) -> int:
         labels = sum(2 * BYTES_OVERHEAD + len(name) + len(text) for name, text in value.settings.labels)

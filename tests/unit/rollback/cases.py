@@ -60,6 +60,7 @@ PROFILES = {
     "tiered, large": Profile(is_tiered=True, is_large=True, is_observed=True, has_search=True),
     "branch": Profile(has_branch=True, database=BRANCH),
     "parent": Profile(has_branch=True, is_large=True),
+    "paged": Profile(is_tiered=True, is_large=True, page_bytes=20),
     "tiered parent": Profile(has_branch=True, is_tiered=True),
     "tiered branch": Profile(has_branch=True, database=BRANCH, is_tiered=True, is_observed=True),
 }

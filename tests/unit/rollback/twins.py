@@ -113,6 +113,7 @@ class Profile:
     has_search: bool = False
     has_hooks: bool = False
     is_tiered: bool = False
+    page_bytes: int = 0
     has_branch: bool = False
     database: int = 0
 
@@ -136,7 +137,7 @@ class Node:
         self._usage = KeyspaceUsage(Random(0)) if profile.has_listeners and not profile.is_tiered else None
         self._changes = ChangeCollector(machine, interests := InterestIndex())
         if profile.is_tiered:
-            machine.tier = EagerTier(accounts=True)
+            machine.tier = EagerTier(accounts=True, page_bytes=profile.page_bytes)
         self.prepare([*_SMALL, *_LARGE * profile.is_large, *_CATALOG, *_SEARCH * profile.has_search], database=0)
         if profile.has_hooks:
             self.prepare(_HOOKS, database=0)

@@ -19,7 +19,8 @@ from raftkv.hooks.streams import Arrivals
 from raftkv.store import stream as streams
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.stream import ID_MAX, ID_MIN, Block, SealedBlock, Stream, id_of
+from raftkv.store.stream import ID_MAX, ID_MIN, Stream, id_of
+from raftkv.store.stream_blocks import Block, SealedBlock
 from raftkv.store.value_types.streams import STREAM
 from raftkv.util import forked
 from tests.repetition import in_soak, scaled

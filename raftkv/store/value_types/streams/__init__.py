@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final
 
 from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION
+from raftkv.store.pages import PagerIfFull
 from raftkv.store.pieces import LARGE_BYTES, Joining, Part
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.store.stream import Stream
@@ -85,6 +86,15 @@ class StreamType(ValueType[Stream]):
 
     def join(self) -> Joining[Stream]:
         return Stream.join()
+
+    def pageable(self, value: Stream, /) -> Stream:
+        return value
+
+    def paged_bytes(self, value: Stream, /) -> int:
+        return value.paged_bytes
+
+    def join_paged(self, pager_if_full: PagerIfFull, /) -> Joining[Stream]:
+        return Stream.join(pager_if_full)
 
     def digest_parts(self, value: Stream, /) -> Iterable[Part]:
         return value.digest_parts()

@@ -33,9 +33,8 @@ def parts(stream: Stream) -> Iterator[bytes]:
         for item in ids:
             yield from map(length, struct.unpack(">QQ", item))
 
-    blocks = [block for block in stream.blocks if block.live]
-    yield length(len(blocks))
-    for block in (stored.opened() for stored in blocks):
+    yield length(stream.used_blocks())
+    for block in (stored.opened() for stored in stream.each_block() if stored.live):
         packed = stream_node(block) or node(block)
         yield from (length(len(block.first)), block.first, length(len(packed)), packed)
     yield from (length(len(stream)), *numbers(stream.last_id, stream.first_entry_id, stream.deleted_id))

@@ -1,0 +1,74 @@
+"""The samples of a time bucket, for aggregators that pass over them several times.
+
+A compaction rule cannot refuse a bucket, and that may be larger than memory. So a long one is read anew for each pass.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, starmap
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from raftkv.store.timeseries.samples import Sample, Samples
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+HELD_SAMPLES_MAX: Final = 65_536
+
+
+class Items(Protocol[T_co]):
+    """A sequence of which only the indexes 0 and -1 may be used."""
+
+    def __iter__(self) -> Iterator[T_co]: ...
+    def __len__(self) -> int: ...
+    def __getitem__(self, end: int, /) -> T_co: ...
+
+
+class _Generated(Generic[T]):
+    def __init__(self, generate: Callable[[], Iterable[T]], length: int | None = None) -> None:
+        self._generate, self._length = generate, length
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._generate())
+
+    def __bool__(self) -> bool:
+        return next(iter(self), None) is not None
+
+    def __len__(self) -> int:
+        if self._length is None:
+            self._length = sum(1 for _ in self)
+        return self._length
+
+    def __getitem__(self, end: int, /) -> T:
+        return deque(self, maxlen=1)[0] if end else next(iter(self))
+
+
+def derived(items: Items[Any], generate: Callable[[], Iterable[T]]) -> Items[T]:
+    """Return what ``generate`` makes of ``items``, which is held in memory only if those are."""
+    return _Generated(generate) if type(items) is _Generated else [*generate()]
+
+
+def values_between(samples: Samples, first: int, last: int) -> Items[float]:
+    if len(samples) <= HELD_SAMPLES_MAX or (count := samples.count(first, last)) <= HELD_SAMPLES_MAX:
+        return samples.between(first, last)[1]
+    return _Generated(
+        lambda: chain.from_iterable(chunk[1] for chunk in samples.walk(first, last, reverse=False)), count
+    )
+
+
+def points_between(samples: Samples, first: int, last: int) -> Items[Sample]:
+    """Return the samples in a range whose value is not NaN."""
+
+    def generate() -> Iterable[Sample]:
+        return chain.from_iterable(starmap(_points, samples.walk(first, last, reverse=False)))
+
+    is_long = len(samples) > HELD_SAMPLES_MAX and samples.count(first, last) > HELD_SAMPLES_MAX
+    return _Generated(generate) if is_long else [*generate()]
+
+
+def _points(times: Iterable[int], values: Iterable[float]) -> Iterable[Sample]:
+    points = zip(times, values, strict=True)
+    return [point for point in points if not math.isnan(point[1])] if math.isnan(sum(values)) else points

@@ -1,0 +1,332 @@
+"""Collections with pages on disk behave like those in memory, and stay on disk whatever commands do."""
+
+from __future__ import annotations
+
+import errno
+import math
+import tracemalloc
+from array import array
+from itertools import chain
+from random import Random
+
+import pytest
+
+from chaos.fuzz.replicated import _reload
+from chaos.fuzz.spilling import EagerTier
+from chaos.tier import MemoryEngine
+from raftkv.access.scripts import as_unrestricted
+from raftkv.errors import ColdReadError
+from raftkv.machine import memory
+from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.tier import FixedTier
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.store.cold import ColdStore, paged_bytes, value_digest
+from raftkv.store.digest import digest_of
+from raftkv.store.dump import dump
+from raftkv.store.jobs import JobLimits
+from raftkv.store.loader import IncrementalLoader
+from raftkv.store.parts import little_endian
+from raftkv.store.timeseries import bucket_values
+from raftkv.store.timeseries.aggregation import AGGREGATORS, aggregate
+from raftkv.store.timeseries.samples import Samples
+from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import LATEST
+from tests.repetition import scaled, soak_after
+from tests.unit.commands.json_nodes import to_argv
+from tests.unit.hooks.hook_node import library
+from tests.unit.rollback.twins import LIMIT, script
+
+KIB, MIB = 1 << 10, 1 << 20
+BRANCH = 15
+
+
+class Node:
+    def __init__(self, tier=None, request_bytes=1 << 30):
+        self.machine = StateMachine()
+        self.machine.tier = tier
+        self.apply(memory.ceiling_group(0, 1 << 40))
+        self.apply(memory.jobs_group(JobLimits(False, (), 1 << 30, 1 << 30, request_bytes)))
+
+    def apply(self, group):
+        index = self.machine.index + 1
+        return self.machine.apply(index, header(index, LATEST) + encode_group(group))[0]
+
+    def send(self, calls, kind=PLAIN, database=0):
+        calls = [as_unrestricted(call.encode().split() if isinstance(call, str) else call) for call in calls]
+        return self.apply(Group(kind, database, len(calls), encode_commands(calls)))
+
+    def run_fast(self, calls):
+        """Apply commands as a follower does, which is in C where possible."""
+        self.machine._collect_replies = False
+        self.send(calls)
+        self.machine._collect_replies = True
+
+    def value(self, key=b"k"):
+        return self.machine.keyspace.databases[0].stored(key)
+
+
+# ------------------------------------------------------------------ the same results
+def list_calls(rng, _now):
+    def element():
+        return str(rng.randrange(30)) + "x" * rng.choice((0, 0, 0, 3, 300))
+
+    side, at, other = rng.choice("LR"), rng.randint(-150, 150), rng.randint(-150, 150)
+    push = [f"{side}PUSH k {' '.join(element() for _ in range(rng.choice((1, 20, 90))))}"]
+    return rng.choice(
+        [
+            *[push] * 4,
+            [f"{side}POP k"] * rng.randint(1, 30),
+            [f"{side}POP k {abs(at) // 3}"],
+            [f"LRANGE k {at} {other}", f"LINDEX k {at}", "LLEN k"],
+            [f"LSET k {at} {element()}"],
+            [f"LTRIM k {abs(at) // 8} {-1 - abs(other) // 8}"],
+            [f"LTRIM k {at} {other}" if at % 5 == 0 else "LRANGE k 0 -1"],
+            [f"LREM k {at // 40} {element()}"],
+            [f"LINSERT k {rng.choice(('BEFORE', 'AFTER'))} {element()} {element()}"],
+            [f"LPOS k {element()} RANK {at // 50 or 1} COUNT {other % 4} MAXLEN {abs(other)}"],
+            [f"LMOVE k {rng.choice('kc')} {rng.choice(('LEFT RIGHT', 'RIGHT LEFT'))}"] * 5,
+            [f"SORT k ALPHA LIMIT {at} 5", f"SORT k BY nosort LIMIT {at} {other} DESC"],
+        ]
+    )
+
+
+def stream_calls(rng, now):
+    def entry():
+        return f"{rng.choice('fffg')} {'v' * rng.choice((1, 900, 900, 1500, 1500, 5000, 40_000))}"
+
+    ms, count, about = max(now - rng.randrange(40), 0), rng.randint(1, 40), rng.choice("=~")
+    ids = [f"{ms + at // 12}-{at % 12}" for at in range(rng.randrange(4), 4 + 3 * count)]
+    return rng.choice(
+        [
+            *[[f"XADD k * {entry()}" for _ in range(12)] + ["XGROUP CREATE k g 0"]] * 7,
+            [f"XADD k MAXLEN {about} {5 * count} * {entry()}"] * 4,
+            [f"XRANGE k {ms}-3 + COUNT {count}", f"XREVRANGE k {ms}-3 {max(ms - count, 0)}", f"XREAD STREAMS k {ms}"],
+            [f"XDEL k {' '.join(ids)}"],
+            [f"XDEL k {' '.join(f'{max(now - at // 12, 0)}-{at % 12}' for at in range(60))}"],
+            [f"XTRIM k MAXLEN {about} {5 * count - 5} {rng.choice(('', 'ACKED', 'DELREF'))}"],
+            [f"XTRIM k MINID {rng.choice(('=', '~'))} {max(ms - 20, 0)}-5", f"XTRIM k MINID ~ {ms} LIMIT {count}"],
+            [f"XREADGROUP GROUP g a COUNT {count} STREAMS k {rng.choice('>>0')}"],
+            [f"XACKDEL k g IDS {len(ids[::3])} {' '.join(ids[::3])}", f"XACK k g {' '.join(ids)}"],
+            [f"XAUTOCLAIM k g b 0 {ms} COUNT {count}", f"XCLAIM k g a 0 {' '.join(ids)}"],
+            ["XINFO STREAM k", f"XINFO STREAM k FULL COUNT {count}", "XINFO GROUPS k"],
+        ]
+    )
+
+
+def series_calls(rng, now):
+    at, span = max(2000 * now - rng.randrange(60_000), 0), rng.choice((1, 500, 9000))
+    return rng.choice(
+        [
+            *[
+                [
+                    "TS.CREATE k DUPLICATE_POLICY SUM",
+                    "TS.MADD " + " ".join(f"k {2000 * now + 3 * step} {step}" for step in range(600)),
+                ]
+            ]
+            * 4,
+            [f"TS.ADD k {at + step} 0.5" for step in range(4)] + [f"TS.ADD k {2000 * now} 1"],
+            [f"TS.DEL k {at} {at + span}"],
+            [f"TS.DEL k {max(2000 * now - span, 0)} +"],
+            [f"TS.RANGE k {at} {at + span}", f"TS.REVRANGE k - {at} COUNT 3", "TS.GET k", "TS.INFO k"],
+            [f"TS.RANGE k {at} + COUNT 5 AGGREGATION {rng.choice(AGGREGATORS)} {span}"],
+            [f"TS.ALTER k RETENTION {rng.choice((0, 50_000))}"],
+            ["TS.CREATE d", "TS.CREATERULE k d AGGREGATION twa 7000", "TS.RANGE d - + LATEST"],
+        ]
+    )
+
+
+GENERIC = ["DUMP k", "MEMORY USAGE k", "COPY k c REPLACE", "RENAME c k", "TYPE k", "OBJECT ENCODING k"]
+HOOK = [to_argv(library("pages", accept="return true")), "HOOK.ADD nested k* CHECK accept"]
+
+
+@pytest.mark.parametrize("seed", soak_after(3, range(scaled(24))))
+@pytest.mark.parametrize(
+    ("generate", "page_sizes", "steps"),
+    [(list_calls, (1, 20, 700), 400), (stream_calls, (1, 12_000, 60_000), 150), (series_calls, (64, 9000, 300), 40)],
+    ids=["list", "stream", "series"],
+)
+def test_no_reply_refusal_or_digest_reveals_pages(generate, page_sizes, steps, seed):
+    rng, tier = Random(seed), EagerTier(page_bytes=page_sizes[seed % 3], accounts=True)
+    budget = rng.choice((1 << 30, 900 * KIB))
+    plain, paged, most_pages = Node(None, budget), Node(tier, budget), 0
+    for step in range(steps):
+        now, kind, database = plain.machine.index + 1, PLAIN, 0
+        calls = [*chain(*[generate(rng, now) for _ in range(rng.randint(1, 3))])]
+        calls = [call.encode().split() for call in calls + rng.sample(GENERIC, rng.random() < 0.15)]
+        if (draw := rng.random()) < 0.4:
+            calls += [LIMIT] * rng.randrange(2)
+            calls, kind = (calls, TXN) if draw < 0.25 else ([script(calls)], PLAIN)
+        if step == steps // 2:  # hooks nest savepoints, and a branch shares pages
+            calls, kind = HOOK if seed % 2 else [f"BRANCH.CREATE b DB {BRANCH}"], PLAIN
+        elif step > steps // 2 and step % 4 == 0:
+            database = BRANCH
+        if draw > 0.8:
+            plain.send(calls)
+            paged.run_fast(calls)
+        else:
+            assert encode(paged.send(calls, kind, database), 3) == encode(plain.send(calls, kind, database), 3), step
+        if rng.random() < 0.6:
+            tier.spill(paged.machine.keyspace)
+        if rng.random() < 0.05 and paged_bytes(paged.value()):
+            paged.value().page_in()
+        if rng.random() < 0.03:
+            _reload(paged.machine, [*paged.machine.dump(rng.choice((1, math.inf)))])
+        assert value_digest(paged.value() or b"") == value_digest(plain.value() or b""), step
+        most_pages = max(most_pages, tier.store.pager.stubs)
+    assert digest_of(paged.machine.keyspace) == digest_of(plain.machine.keyspace)
+    assert most_pages > 1
+
+
+@pytest.mark.parametrize("name", AGGREGATORS)
+def test_a_long_bucket_is_aggregated_to_the_same_value_without_being_held(name, monkeypatch):
+    rng, samples = Random(1), Samples()
+    for at in range(20_000):
+        samples.put(3 * at, math.nan if at % 999 == 1 else rng.uniform(-1, 1) * 10 ** rng.randrange(20))
+    expected = aggregate(name, samples, 2, 59_000, 58_999)
+    monkeypatch.setattr(bucket_values, "HELD_SAMPLES_MAX", 100)
+    found, peak = with_peak(lambda: aggregate(name, samples, 2, 59_000, 58_999))
+    assert found == expected
+    assert peak < 300 * KIB
+
+
+# ------------------------------------------------------------------ bounded memory
+COUNT, WIDTH = 600, 20_000
+FILLS = {
+    "list": lambda at: [b"RPUSH", b"k", (b"%d" % at).zfill(WIDTH)],
+    "stream": lambda at: [b"XADD", b"k", b"%d-1" % at, b"f", bytes(WIDTH)],
+    "series": lambda at: [
+        b"TS.LOADCHUNK",
+        b"k",
+        little_endian(array("q", range(1250 * at, 1250 * at + 1250))),
+        bytes(WIDTH // 2),
+    ],
+}
+
+
+def with_peak(work):
+    tracemalloc.start()
+    try:
+        return work(), tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def filled(kind):
+    """Return a node with a value of 12 MB, of which at most 256 KiB are in memory."""
+    tier = FixedTier(ColdStore(MemoryEngine()), 256 * KIB)
+    node = Node(tier, 4 * MIB)
+    node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(COUNT))])
+    assert resident_bytes(node) < 256 * KIB < COUNT * WIDTH * 0.95 < paged_bytes(node.value())
+    return node, tier.store
+
+
+def resident_bytes(node):
+    return value_type_of(node.value()).measure_memory(node.value(), 0) - paged_bytes(node.value())
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_snapshot_is_loaded_into_pages_and_deleting_the_key_frees_them(kind):
+    node, store = filled(kind)
+    copy = Node(FixedTier(ColdStore(MemoryEngine()), 256 * KIB))
+    copy.machine.load(node.machine.dump())
+    assert resident_bytes(copy) < 512 * KIB
+    assert copy.machine.tier.store.pager.resident_bytes < 2 * MIB
+    assert value_digest(copy.value()) == value_digest(node.value())
+    untiered = IncrementalLoader()
+    for chunk in dump(node.machine.keyspace):
+        untiered.feed(chunk)
+    assert untiered.tiered_bytes >= COUNT * WIDTH
+    node.send(["DEL k"])
+    assert store.is_empty
+    assert (store.engine.records, store.memory) == ({}, 0)
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_pieces_that_are_being_read_do_not_change_with_paging(kind):
+    node, store = Node(), ColdStore(MemoryEngine())
+    node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(100))])
+    value_type, database = value_type_of(node.value()), node.machine.keyspace.databases[0]
+    next(joining := value_type.join())
+
+    def transfer():
+        for piece in value_type.split(node.value()):
+            database.page_out(store, b"k", 400 * KIB)
+            joining.send(piece)
+
+    with pytest.raises(StopIteration) as done:
+        transfer()
+    assert value_digest(done.value.value) == value_digest(node.value())
+
+
+@pytest.mark.parametrize(
+    ("kind", "calls"),
+    [
+        (
+            "list",
+            "LRANGE k 0 -1; LPOP k 500; RPOP k 500; LMPOP 1 k LEFT COUNT 500; SORT k; SORT k BY no STORE c; DUMP k",
+        ),
+        ("stream", "XRANGE k - +; XREVRANGE k + - COUNT 99; XREAD STREAMS k 0; XINFO STREAM k FULL COUNT 0; DUMP k"),
+        (
+            "stream",
+            (
+                "XREADGROUP GROUP g a STREAMS k >; XREADGROUP GROUP g a STREAMS k 0; XAUTOCLAIM k g b 0 0; "
+                "XREADGROUP GROUP g b COUNT 99 CLAIM 0 STREAMS k >; XCLAIM k g b 0 "
+                + " ".join(f"{at}-1" for at in range(200))
+            ),
+        ),
+        ("series", "DUMP k"),
+    ],
+    ids=["list", "stream", "group", "series"],
+)
+def test_a_command_that_needs_too_many_pages_is_refused(kind, calls):
+    node, _ = filled(kind)
+    node.send(["XGROUP CREATE k g 0", *["XREADGROUP GROUP g a COUNT 20 STREAMS k >"] * 10])
+    before = value_digest(node.value())
+    replies, peak = with_peak(lambda: [node.send([call])[0].code for call in calls.split(";")])
+    assert set(replies) == {"OOM"}
+    assert peak < 4 * MIB
+    assert value_digest(node.value()) == before
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "edit"), [("list", "LSET k {} x"), ("stream", "XDEL k {}-1"), ("series", "TS.DEL k {0}000 {0}001")]
+)
+def test_edited_pages_return_to_disk_unless_it_is_full(kind, edit, is_full, monkeypatch):
+    def refuse(_records):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    (node, store), plain = filled(kind), Node()
+    plain.machine.load(node.machine.dump())
+    node.machine.tier = None
+    calls = [edit.format(at) for at in range(1, COUNT, 2)]
+    with monkeypatch.context() as patch:
+        if is_full:
+            patch.setattr(store.engine, "write", refuse)
+        assert node.send(calls, TXN) == plain.send(calls, TXN)
+    assert (resident_bytes(node) + store.pager.resident_bytes > 5 * MIB) == is_full
+    store.pager.flush()
+    assert store.pager.resident_bytes == 0
+    assert value_digest(node.value()) == value_digest(plain.value())
+
+
+@pytest.mark.parametrize(
+    ("kind", "call"),
+    [
+        ("list", "LINDEX k 300"),
+        ("list", "LTRIM k 250 350"),
+        ("stream", "XRANGE k 300 + COUNT 2"),
+        ("stream", "XTRIM k MAXLEN 101"),
+        ("series", "TS.RANGE k 300000 300001"),
+        ("series", "TS.DEL k 0 500000"),
+    ],
+)
+def test_a_command_reads_only_its_own_pages_and_never_answers_from_a_damaged_one(kind, call):
+    node, store = filled(kind)
+    node.send([call])
+    assert 0 < store.reads <= 6
+    node, store = filled(kind)
+    store.engine.records = {number: record[:-1] + b"!" for number, record in store.engine.records.items()}
+    with pytest.raises(ColdReadError):
+        node.send([call])
