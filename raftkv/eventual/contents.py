@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain, compress, islice
+from operator import gt, lt
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from raftkv.eventual.cells import SCORE_CODEC, STRING_CODEC, Cell, NumberCodec, visible_value
@@ -520,7 +521,7 @@ class CrdtList(ListValue, CrdtValue):
         self._init_metadata()
         self.places: deque[bytes] = deque()
         self._indexed: dict[bytes, bytes] | None = None
-        """During :meth:`indexing`, the values at both ends by position. Changes reach the list afterwards."""
+        """During :meth:`indexing`, the values at its positions. Changes reach the list afterwards."""
 
     def fill(self, plain: Iterable[bytes]) -> None:
         """Copy the elements of a plain list that a command created."""
@@ -540,35 +541,47 @@ class CrdtList(ListValue, CrdtValue):
 
     @contextmanager
     def _indexing_ends(self, positions: Collection[bytes]) -> Iterator[None]:
-        """Index each half only as far in as the positions go, because a busy queue changes at both ends."""
+        """Visit each half only as far in as the positions go, because a busy queue changes at both ends."""
         places, size = self.places, len(self)
+        wanted = dict.fromkeys(position for position in positions)  # the generator lets other threads run
         middle = places[size // 2]
         head = self._index_of(max(filter(middle.__gt__, positions), default=b"") + b"\0")
         tail = size - self._index_of(min(filter(middle.__le__, positions), default=places[-1]))
-        values = chain(self.slice(0, head), reversed(self.slice(size - tail, size)))
-        pairs = zip(chain(islice(places, head), islice(reversed(places), tail)), values, strict=True)
-        before = {position: value for position, value in pairs}  # noqa: C416 -- dict() would hold the GIL
+        pairs = chain(
+            islice(zip(places, self, strict=True), head),
+            islice(zip(reversed(places), reversed(self), strict=True), tail),
+        )
+        before = {position: value for position, value in pairs if position in wanted}
         self._indexed = after = before.copy()
         try:
             yield
         finally:
             self._indexed = None
-            if len(after) != len(before) or any(before.get(position) != after[position] for position in after):
-                self._replace_ends(head, tail, middle, after)
+            changed = sorted(position for position in wanted if before.get(position) != after.get(position))
+            split = bisect_left(changed, middle)
+            self._change_inwards(changed[:split], after, left=True)
+            self._change_inwards(changed[split:][::-1], after, left=False)
 
-    def _replace_ends(self, head: int, tail: int, middle: bytes, values: dict[bytes, bytes]) -> None:
-        positions = sorted(values)
-        split = bisect_left(positions, middle)
-        for count, end, pop in ((head, 0, ListValue.popleft), (tail, -1, ListValue.pop)):
-            for _ in range(count):
-                self._remove_place(end)
-                pop(self)
-        for position in reversed(positions[:split]):
-            self._add_place(0, position)
-            ListValue.appendleft(self, values[position])
-        for position in positions[split:]:
-            self._add_place(len(self), position)
-            ListValue.append(self, values[position])
+    def _change_inwards(self, positions: list[bytes], values: dict[bytes, bytes], *, left: bool) -> None:
+        """Make each change at one end of the list, by setting the elements outside it aside. Nothing is copied."""
+        places, aside_places, aside = self.places, deque[bytes](), ListValue()
+        end, is_outside = (0, lt) if left else (-1, gt)
+        pop, push = (ListValue.popleft, ListValue.appendleft) if left else (ListValue.pop, ListValue.append)
+        try:
+            for position in positions:
+                while places and is_outside(places[end], position):
+                    aside.append(pop(self))
+                    aside_places.append(self._remove_place(end))
+                if places and places[end] == position:
+                    pop(self)
+                    self._remove_place(end)
+                if position in values:
+                    push(self, values[position])
+                    self._add_place(0 if left else len(places), position)
+        finally:
+            while aside_places:
+                push(self, aside.pop())
+                self._add_place(0 if left else len(places), aside_places.pop())
 
     def _index_of(self, position: bytes) -> int:
         """Return the list index of the element with the position identifier ``position``, or the index at which such an

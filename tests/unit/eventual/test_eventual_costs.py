@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import tracemalloc
 from itertools import pairwise
 from random import Random
 
@@ -124,6 +125,19 @@ def test_a_large_change_at_both_ends_does_not_visit_the_middle_of_a_list():
         return calls(lambda: two.replicate_from(one))
 
     assert cost(20_000) < 1.2 * cost(2000)
+
+
+def test_a_scattered_change_takes_no_memory_for_the_other_elements_of_a_list():
+    one, two = pair(("RPUSH", "k", *(at % 50 for at in range(30_000))), ("RPUSH", "k", "last"))
+    one.run("LREM", "k", 0, 7)
+    tracemalloc.start()
+    try:
+        two.replicate_from(one)
+        kept, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak - kept < 1_000_000
+    assert one.content() == two.content()
 
 
 def test_decoding_a_large_operation_does_not_hold_the_gil():
