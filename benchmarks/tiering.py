@@ -89,6 +89,17 @@ class Nodes(RaftKV):
         self.start_nodes()
         return time.monotonic() - began
 
+    def add_member(self) -> float:
+        """Start the spare node, and return the seconds until it is a voter."""
+        began, cluster, (spare,) = time.monotonic(), self.cluster, self.cluster.absent
+        cluster.join(spare)
+        member = cluster.members[spare]
+        wait_until(lambda: cluster.status(spare), "the new member listens")
+        send_command(self.port, "RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}", "LEARNER")
+        cluster.wait_ready(WITHIN_S)
+        send_command(self.port, "RAFT.PROMOTE", member.node_id)
+        return time.monotonic() - began
+
     def term(self) -> int:
         return int((self.cluster.status(self.cluster.leader()) or {})["term"])
 
@@ -281,14 +292,7 @@ class Tiering:
                 nodes.snapshot(node)
             nodes.restart(cluster.follower())
             _uncache_snapshots(nodes.directory)
-            began, (spare,) = time.monotonic(), cluster.absent
-            cluster.join(spare)
-            member = cluster.members[spare]
-            wait_until(lambda: cluster.status(spare), "the new member listens")
-            send_command(nodes.port, "RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}", "LEARNER")
-            cluster.wait_ready(WITHIN_S)
-            send_command(nodes.port, "RAFT.PROMOTE", member.node_id)
-            self.record("adding a member, s", time.monotonic() - began)
+            self.record("adding a member, s", nodes.add_member())
             self.record("elections", nodes.term() - term)
 
 

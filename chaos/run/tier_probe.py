@@ -20,6 +20,7 @@ from chaos.patches import Patch, inject
 from chaos.workloads.tiering import BALLAST
 from raftkv.store.cold import ColdStore
 from raftkv.store.keyspace import Database
+from raftkv.store.pages import Page
 
 SHIM: Final = Path(__file__).with_name("tier_shim.c")
 SETTINGS: Final = {"maxmemory": "2mb", "maxmemory_policy": "tier"}
@@ -110,11 +111,11 @@ def tier_check(counts: dict[str, int]) -> dict[str, Any]:
 
 
 def instrument() -> None:
-    """Make this process, a node, count the values that it spills and loads."""
+    """Make this process, a node, count the values and pages that it spills and loads."""
     counters = _map(Path(os.environ["TIER_SHIM_COUNTERS"]))
     thread_reads = ctypes.PyDLL(None).tier_shim_thread_reads
     thread_reads.restype = ctypes.c_int64
-    write, read, install = ColdStore.write, ColdStore.read, Database.install
+    write, read, install, read_page = ColdStore.write, ColdStore.read, Database.install, Page.read
     from_file: dict[int, bool] = {}
     """For each record, whether the batch in which it was last read touched a file."""
 
@@ -136,6 +137,14 @@ def instrument() -> None:
             counters.loaded_from_files += from_file.pop(stub.record, False)
         return installed
 
+    def counting_read_page(self: Page) -> bytes:
+        record = read_page(self)
+        if not isinstance(self.record, bytes):
+            counters.loaded += 1
+            counters.loaded_from_files += from_file.pop(self.record.record, False)
+        return record
+
+    inject(Page, "read", counting_read_page)
     inject(ColdStore, "write", counting_write)
     inject(ColdStore, "read", noting_read)
     inject(Database, "install", counting_install)

@@ -37,6 +37,7 @@ from chaos.workloads.linearizable import (
     distinct,
 )
 from chaos.workloads.records import value_of
+from chaos.workloads.tiering import Backlog
 from chaos.workloads.transactions import FINAL_READ, Transactions
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
@@ -48,6 +49,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
         Set,
         Counter,
         Queue,
+        Backlog,
         Bank,
         Lock,
         Ids,

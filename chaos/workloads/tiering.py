@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any, Final
 
-from chaos.clients import Arguments, Client, Decision
+from chaos.clients import Arguments, Client, Decision, text_of
 from chaos.workloads.base import Workload, ignore_reply
 from raftkv.fast.plain_accounting import USES_MAX
 
@@ -23,6 +23,9 @@ BALLAST: Final = "ballast:"
 BALLAST_BYTES: Final = 128 << 10
 BALLAST_KEYS: Final = 32
 BALLAST_INTERVAL_S: Final = 0.06
+BACKLOG: Final = "backlog"
+BACKLOG_JOBS: Final = 500
+JOB_BYTES: Final = 16 << 10
 _SEPARATOR: Final = "~"
 
 
@@ -42,6 +45,25 @@ class Ballast(Workload):
         self.session.perform("register", "write", key, value, lambda: ignore_reply(client.batch(commands, atomic=True)))
 
 
+class Backlog(Workload):
+    """Keeps one queue long. With tiering, its padded jobs take four times ``maxmemory``, so most are in pages."""
+
+    name = BACKLOG
+    about = "a queue with a long backlog, which with --tier is larger than memory"
+    _length = 0
+
+    def step(self) -> None:
+        key = f"{self.prefix}{BACKLOG}"
+        if self.rng.random() < (0.95 if self._length < BACKLOG_JOBS else 0.3):
+            value = self.unique_value()
+            self.session.send("queue", "push", key, value, ("RPUSH", key, value), self._note_length)
+        else:
+            self.session.send("queue", "pop", key, None, ("LPOP", key), text_of)
+
+    def _note_length(self, reply: Any) -> None:
+        self._length = int(reply)
+
+
 def pad(value: str, size: int) -> str:
     """Append ``size`` bytes that are derived from ``value``."""
     return value + _SEPARATOR + hashlib.shake_128(value.encode()).hexdigest(size // 2)
@@ -55,12 +77,12 @@ def unpad(reply: Any) -> Any:
     if not isinstance(text, str) or _SEPARATOR not in text:
         return reply
     value, _, padding = text.partition(_SEPARATOR)
-    intact = len(padding) in {PADDING_BYTES, BALLAST_BYTES} and text == pad(value, len(padding))
+    intact = len(padding) in {PADDING_BYTES, BALLAST_BYTES, JOB_BYTES} and text == pad(value, len(padding))
     return value if intact else f"{value} with damaged padding"
 
 
 class PaddingClient:
-    """Pads the values that a client writes with SET, and restores them in replies. The history holds short values."""
+    """Pads the values that a client sets or adds to a backlog, and restores them in replies and so in the history."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -83,6 +105,8 @@ class PaddingClient:
 
 
 def _padded(args: Arguments) -> Arguments:
+    if args[0] == "RPUSH" and args[1].endswith(BACKLOG):
+        return ("RPUSH", args[1], pad(args[2], JOB_BYTES))
     if args[0] != "SET":
         return args
     _, key, value, *options = args

@@ -247,7 +247,7 @@ def test_every_type_names_an_existing_command_group():
 
 
 def test_eventual_databases_accept_exactly_the_types_that_have_a_crdt():
-    accepted = {value_class for value_class, value_type in BY_CLASS.items() if value_type.eventual_refusal is None}
+    accepted = {value_type.value_class for value_type in BY_CLASS.values() if value_type.eventual_refusal is None}
     assert accepted == {bytes, *CRDT_TYPES}
 
 
