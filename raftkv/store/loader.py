@@ -332,9 +332,11 @@ class _FrameLoader:
         if self._placement is not None and self._is_full:
             store, rows = self._placement.store, []
             for key, size in zip(keys, sizes, strict=True):
-                if size >= SPILL_BYTES_MIN and not can_spill(key, database.stored(key)):
+                if size < SPILL_BYTES_MIN:
+                    continue
+                if not can_spill(key, database.stored(key)):
                     database.page_out(store, key, LARGE_BYTES)
-                if size >= SPILL_BYTES_MIN and not paged_bytes(database.stored(key)):
+                if size <= store.record_bytes_max or not paged_bytes(database.stored(key)):
                     rows.append((key, size))
             packed = [pack(key, database.stored(key)) for key, size in rows if self._spills(size, self._placement)]
             self.unwritten, self._unwritten_database = list(filter(None, packed)), index

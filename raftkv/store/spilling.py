@@ -18,13 +18,13 @@ from typing import Final
 from raftkv.store.cold import BATCH_BYTES, BATCH_RECORDS, ColdStore
 from raftkv.store.extensions import extension_bytes
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.pieces import LARGE_BYTES
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 
 SAMPLES: Final = 8
 """The number of values sampled for each one that is spilled."""
 SAMPLES_MIN: Final = 64
 _PAGED_BYTES: Final = BATCH_BYTES // 2
+_IN_USE_MS: Final = 1000
 _NO_KEYS: Final[set[bytes]] = set()
 
 
@@ -48,12 +48,13 @@ class Spiller:
         paging = [usage for usage in usages if usage.pageable and may_write and usage.database.may_page]
         while sum([usage.pageable_bytes for usage in paging]) > sum([usage.ledger.spillable_bytes for usage in usages]):
             usage = max(paging, key=attrgetter("pageable_bytes"))
-            if freed := self._page_out(usage, max(usage.pageable, key=usage.pageable.__getitem__)):
+            key = max(usage.pageable, key=usage.pageable.__getitem__)
+            if freed := self._page_out(usage, key) or usage.spill_rest(self.store, key, self.value_bytes_max):
                 return freed
         for usage, keys in _choose(usages, wanted, may_write=may_write).items():
             ledger = usage.ledger
             for key, size in [*keys.items()] if usage.pages and may_write and usage.database.may_page else ():
-                if size > LARGE_BYTES and ledger.stub_of(key) is None and (paged := self._page_out(usage, key)):
+                if self._prefers_pages(usage, key, size) and (paged := self._page_out(usage, key)):
                     freed += paged
                     del keys[key]
             before = ledger.spillable_bytes
@@ -66,6 +67,12 @@ class Spiller:
                 for key in keys:
                     ledger.pin(key)
         return freed
+
+    def _prefers_pages(self, usage: MemoryUsage, key: bytes, size: int) -> bool:
+        """Return whether a value is too large to move whole, or would soon have to be loaded again."""
+        if size <= BATCH_BYTES or usage.ledger.stub_of(key) is not None:
+            return False
+        return size > self.value_bytes_max or usage.ledger.row(key)[1] < _IN_USE_MS
 
     def _page_out(self, usage: MemoryUsage, key: bytes) -> int:
         self.store.pager.flush()  # a disk that takes nothing more must leave the elements where they count as spillable

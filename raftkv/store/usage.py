@@ -46,7 +46,7 @@ class MemoryUsage:
         """
         self.pages = pages
         self.pageable: dict[bytes, int] = {}
-        """The memory that can move into pages, for each collection that has any and does not move whole."""
+        """The memory that can move to disk, for each collection that has pages or needs them. The ledger pins these."""
         self.pageable_bytes = 0
         self._fixed: dict[bytes, int] = {}
         """The memory of each such collection that cannot move."""
@@ -184,10 +184,10 @@ class MemoryUsage:
     def _without_pages(self, key: bytes, value: Any, size: int) -> int:
         """Decide whether a value of a measured size moves to disk in pages, and return the part that is in memory."""
         self._forget_pageable(key)
-        is_whole = size <= RECORD_BYTES_MAX and can_spill(key, value) and not paged_bytes(value)
-        if not is_whole and (paged := value_type_of(value).pageable(value)) is not None:
+        fits_record = size <= RECORD_BYTES_MAX and can_spill(key, value)
+        if (paged_bytes(value) or not fits_record) and (paged := value_type_of(value).pageable(value)) is not None:
             size -= paged.paged_bytes
-            self._fixed[key] = min(len(key) + paged.fixed_bytes(), size)
+            self._fixed[key] = 0 if fits_record else min(len(key) + paged.fixed_bytes(), size)
         return size
 
     def _set_pageable(self, key: bytes, size: int) -> None:
@@ -208,9 +208,14 @@ class MemoryUsage:
             self._large[key], self._remeasure_queue[key] = (self._resident_length(key, value), size), None
         else:
             self._measure(key, value)
-        if freed < wanted and key in self._fixed:
-            self._set_pageable(key, 0)
         return freed
+
+    def spill_rest(self, store: ColdStore, key: bytes, value_bytes_max: int) -> int:
+        """Spill a collection whole that has no more to page out, or else pin it. Return the memory freed."""
+        size = self.ledger.row(key)[0]
+        moved = size + paged_bytes(self.database.stored(key)) <= value_bytes_max and self.database.spill(store, [key])
+        self._set_pageable(key, 0)
+        return size if moved else 0
 
 
 class KeyspaceUsage:

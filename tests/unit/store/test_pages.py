@@ -21,7 +21,7 @@ from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.tier import FixedTier
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.store.cold import ColdStore, paged_bytes, value_digest
+from raftkv.store.cold import ColdStore, is_cold, paged_bytes, value_digest
 from raftkv.store.digest import digest_of
 from raftkv.store.dump import dump
 from raftkv.store.jobs import JobLimits
@@ -229,6 +229,7 @@ def resident_bytes(node):
 def test_a_snapshot_is_loaded_into_pages_and_deleting_the_key_frees_them(kind):
     node, store = filled(kind)
     copy = Node(FixedTier(ColdStore(MemoryEngine()), 256 * KIB))
+    copy.machine.tier.store.request_bytes_max = 4 * MIB
     copy.machine.load(node.machine.dump())
     assert resident_bytes(copy) < 512 * KIB
     assert copy.machine.tier.store.pager.resident_bytes < 2 * MIB
@@ -240,6 +241,15 @@ def test_a_snapshot_is_loaded_into_pages_and_deleting_the_key_frees_them(kind):
     node.send(["DEL k"])
     assert store.is_empty
     assert (store.engine.records, store.memory) == ({}, 0)
+
+
+def test_short_lists_of_long_elements_leave_nothing_pinned():
+    node = Node(FixedTier(ColdStore(MemoryEngine()), MIB))
+    keys = [b"%d" % number for number in range(10)]
+    for key in keys:
+        node.send([[b"RPUSH", key, *[key * 600_000] * 3]])
+    assert sum(is_cold(node.value(key)) for key in keys) >= 9
+    assert node.send([[b"LINDEX", key, b"1"] for key in keys]) == [key * 600_000 for key in keys]
 
 
 @pytest.mark.parametrize("kind", FILLS)
