@@ -520,7 +520,7 @@ def move(ctx: Context, source: bytes, target: bytes, *, from_left: bool, to_left
     target_items: ListValue | None = db.typed(target, ListValue)
     if may_be_paged(ctx):  # the element may come from disk, and stay in memory
         ctx.hold_memory(size := len(items[0 if from_left else -1]))
-        ctx.keyspace.loads.total_bytes += size
+        ctx.keyspace.loads.element_moved(size)
     item = items.popleft() if from_left else items.pop()
     if target_items is None:
         db.set(target, ListValue((item,)))

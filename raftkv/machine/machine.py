@@ -367,6 +367,7 @@ class StateMachine:
             self.has_used_own_arithmetic |= entry[1] not in PORTABLE_ARITHMETIC
             self.on_computed_writes(index, keyspace.write_hash)
         if self.spills and self.tier is not None:
+            keyspace.loads.input_bytes += len(entry)
             self.tier.after_entry(self)
         return results
 

@@ -27,6 +27,8 @@ SMALL_ELEMENTS_MAX: Final = 64
 DRIFT: Final = 8
 """A larger value is remeasured immediately once its element count has changed by 1 / DRIFT."""
 CREDIT_MAX: Final = 100_000
+_PAGEABLE_ELEMENT_BYTES: Final = 128
+"""A busy stream of longer entries would otherwise be measured all the time."""
 KEYS_PER_STEP: Final = 1024
 """The number of existing keys measured per step when accounting starts."""
 LABELS_SWEPT: Final = 8
@@ -50,6 +52,8 @@ class MemoryUsage:
         self.pageable_bytes = 0
         self._fixed: dict[bytes, int] = {}
         """The memory of each such collection that cannot move."""
+        self._measured_at: dict[bytes, int] = {}
+        """The ``input_bytes`` at which each was measured."""
         self.database = database
         if database.ledger is None or (spills and not database.ledger.spill_bytes_min):
             database.ledger = MemoryAccounting(seed)
@@ -128,13 +132,8 @@ class MemoryUsage:
             if known is not None:
                 elements, size = known
                 is_same = value is not None and ledger.row(key)[0] and not value_type_of(value).is_scalar
-                if (
-                    is_same
-                    and self.pages
-                    and key not in self._fixed
-                    and elements <= value_type_of(value).spill_length_max
-                ):
-                    is_same = can_spill(key, value)  # or it would count as pinned until it is measured
+                if is_same and self.pages:
+                    is_same = self._may_estimate(key, value, elements, size)
                 if is_same and abs((length := self._resident_length(key, value)) - elements) * DRIFT < elements:
                     fixed = self._fixed.get(key, 0)
                     self._resize(key, value, fixed + (size - fixed) * length // elements)
@@ -151,7 +150,8 @@ class MemoryUsage:
         self._credit = min(self._credit + effort, CREDIT_MAX)
         while self._remeasure_queue and self._credit > 0:
             key, _ = self._remeasure_queue.popitem(last=False)
-            self._credit -= self._large.pop(key)[0]
+            elements, size = self._large.pop(key)
+            self._credit -= max(elements, size // _PAGEABLE_ELEMENT_BYTES) if key in self._fixed else elements
             self._measure(key, stored(key))
 
     def _resize(self, key: bytes, value: Any, size: int) -> None:
@@ -178,6 +178,12 @@ class MemoryUsage:
             self._large[key] = self._resident_length(key, value), size
 
     # ------------------------------------------------------------ pages
+    def _may_estimate(self, key: bytes, value: Any, elements: int, size: int) -> bool:
+        """Return whether scaling a measured size is good enough for the tier."""
+        if key in self._fixed:  # nothing refuses its writes, and a few long elements could fill the RAM
+            return (self.database.input_bytes - self._measured_at[key]) * DRIFT < size
+        return elements > value_type_of(value).spill_length_max or can_spill(key, value)
+
     def _resident_length(self, key: bytes, value: Any) -> int:
         return len(value) - (value.paged_length if key in self._fixed and paged_bytes(value) else 0)
 
@@ -187,6 +193,7 @@ class MemoryUsage:
         fits_record = size <= RECORD_BYTES_MAX and can_spill(key, value)
         if (paged_bytes(value) or not fits_record) and (paged := value_type_of(value).pageable(value)) is not None:
             size -= paged.paged_bytes
+            self._measured_at[key] = self.database.input_bytes
             self._fixed[key] = 0 if fits_record else min(len(key) + paged.fixed_bytes(), size)
         return size
 
@@ -197,6 +204,7 @@ class MemoryUsage:
 
     def _forget_pageable(self, key: bytes) -> None:
         if self._fixed.pop(key, None) is not None:
+            del self._measured_at[key]
             self._set_pageable(key, 0)
 
     def page_out(self, store: ColdStore, key: bytes, wanted: int) -> int:

@@ -145,19 +145,29 @@ class TierService:
         if not self.enabled:
             return
         budget.refresh(int(1000 * self._monotonic()))
-        excess = budget.used - budget.tier_limit
+        excess = self._excess()
         if excess <= 0 or not (budget.spillable_bytes or (self.store is not None and self.store.pager.has_unwritten)):
             self._backlog, budget.is_disk_full = 0, False
         else:
             backlog = min(excess, self._backlog) if self._backlog is not None and budget.complete else excess
             self._spill(min(excess + budget.min_eviction_bytes, excess - backlog + BATCH_BYTES, TURN_BYTES_MAX))
             budget.refresh(int(1000 * self._monotonic()))
-            excess = budget.used - budget.tier_limit
+            excess = self._excess()
             # What a stall has left is no backlog, or each stall would raise the level at which memory is held.
             self._backlog = max(min(excess, backlog) if self._is_stalled else excess, 0)
             if self._is_stalled or (excess > 0 and not budget.is_disk_full):
                 self._continue_later()
         self._set_must_wait(must_wait=self._is_stalled and excess > budget.slack)
+
+    def _excess(self) -> int:
+        """Return the bytes to spill. Once there are pages, large collections get at most half of the limit: a busy queue
+        replaces all its memory during one snapshot, whose fork keeps the old contents.
+        """
+        budget, store = self._budget, self.storage.store
+        if store is None or not store.pager.count:
+            return budget.used - budget.tier_limit
+        pageable = sum([usage.pageable_bytes for usage in budget.usages.values() if usage.database.may_page])
+        return max(budget.used - budget.tier_limit, pageable - budget.tier_limit // 2)
 
     def _spill(self, wanted: int) -> None:
         budget = self._budget

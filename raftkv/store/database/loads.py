@@ -63,12 +63,15 @@ class ColdLoads:
         "_sizes",
         "_store",
         "allowance",
+        "input_bytes",
         "total_bytes",
         "written_bytes",
     )
 
     def __init__(self) -> None:
         self.allowance = ALLOWANCE_BYTES
+        self.input_bytes = 0
+        """All that entries, scripts and moves of elements may have added to collections. It is never reset."""
         self.total_bytes = 0
         self.written_bytes = 0
         """What scripts have written since the tier last made room for them."""
@@ -120,8 +123,14 @@ class ColdLoads:
     def added(self, database: Holder, key: bytes, size: int) -> None:
         """Let a value that a script has written leave with the loaded ones, since it may be a copy of them."""
         self.written_bytes += size
+        self.input_bytes += size
         if self.total_bytes and size >= ADDED_BYTES_MIN and self._counts.get(key, 0) < LOADS_PER_KEY_MAX:
             self._sizes.setdefault((database, key), size)
+
+    def element_moved(self, size: int) -> None:
+        """Count an element that may have left a page, for the end of a list in memory."""
+        self.total_bytes += size
+        self.input_bytes += size
 
     def moved(self, source: Holder, key: bytes, target: Holder, new_key: bytes) -> None:
         """Follow a value to its new key."""

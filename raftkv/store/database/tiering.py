@@ -79,6 +79,11 @@ class TieredTables(SharingTables):
         """Whether elements may move between memory and pages now. An undo log refers to where they are."""
         return self._keyspace.savepoint is None
 
+    @property
+    def input_bytes(self) -> int:
+        """See :attr:`ColdLoads.input_bytes`."""
+        return self._keyspace.loads.input_bytes
+
     def family_paged(self, slot: int) -> list[Pageable]:
         """Like :meth:`family_stubs`, for the collections that have pages."""
         if self.family and self.family[0] is not self:

@@ -61,6 +61,34 @@ def test_a_node_spills_and_restarts_from_its_log_and_its_snapshot(make_cluster):
     assert client.info("stats")["evicted_keys"] == 0
 
 
+def test_collections_larger_than_memory_survive_kills_and_return_when_tiering_ends(make_cluster):
+    cluster = make_cluster(1, **TIER)
+    (client,) = clients(cluster)
+    jobs = [b"%05d" % number * 100 for number in range(12_000)]
+    for at in range(0, len(jobs), 200):
+        pipeline = client.pipeline(transaction=False).rpush("list", *jobs[at : at + 200])
+        for job in jobs[at : at + 200]:
+            pipeline.xadd("stream", {"job": job})
+        pipeline.execute()
+        if at == 11_000:
+            client.save()
+
+    def assert_holds_jobs():
+        assert client.lrange("list", 0, -1) == jobs
+        assert [fields[b"job"] for _, fields in client.xrange("stream")] == jobs
+
+    cluster.kill(0)
+    cluster.start(0)
+    cluster.wait_ready()
+    assert_holds_jobs()
+    wait_spilled(client)
+    with pytest.raises(redis.ResponseError, match="without tiering the data needs"):
+        client.config_set("maxmemory", "8mb", "maxmemory-policy", "noeviction")
+    client.config_set("maxmemory", "64mb", "maxmemory-policy", "noeviction")
+    wait_until(lambda: client.info("tiering")["tier_state"] == "off", "all pages are loaded")
+    assert_holds_jobs()
+
+
 def test_amplifying_commands_spill_but_small_keys_fill_memory(make_cluster):
     (client,) = clients(make_cluster(1, **TIER))
     client.set("source", bytes(500_000))

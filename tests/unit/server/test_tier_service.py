@@ -19,7 +19,7 @@ from raftkv.server.memory import HeapTrimmer
 from raftkv.server.tier import TierService, TierStats
 from raftkv.store.cold import BATCH_BYTES
 from raftkv.util.setting_types import MIB
-from raftkv.versions import V7, V8
+from raftkv.versions import V7, V8, V10, V11
 from tests.unit.server.test_memory import Node, commands, sets
 
 VALUE = "v" * 4000
@@ -108,6 +108,38 @@ async def test_below_cluster_version_8_the_policy_is_noeviction():
     assert node.fill()
     assert group_requirement(settings_group({"maxmemory": "1", "maxmemory_policy": "tier"})).version == V8
     assert group_requirement(settings_group({"maxmemory_policy": "allkeys-lru"})).version < V8
+
+
+def push_backlog(node):
+    """Add 3 MB of short elements to one list, and return whether all were accepted."""
+    push = commands("RPUSH queue" + f" {'x' * 60}" * 1000)
+    return not any(isinstance(node.lead(push)[0][0], CommandError) for _ in range(50))
+
+
+@on_a_loop
+async def test_a_backlog_gets_pages_from_cluster_version_11_and_leaves_room_for_other_values():
+    node = TieredNode(version=V10)
+    assert not push_backlog(node)
+    node.version = V11
+    await node.settle(lambda: node.lead() is not None and not node.machine.memory.full)
+    assert push_backlog(node)
+    assert node.fill(count=50)
+    assert push_backlog(node)
+    assert node.budget.used <= MIB
+    assert node.tier.stats().cold_keys == 0
+    assert node.tier.stats().cold_bytes > 5 * MIB
+
+
+@on_a_loop
+async def test_a_backlog_stops_growing_on_a_full_disk_and_then_goes_on():
+    node = TieredNode(version=V11)
+    assert push_backlog(node)
+    node.storage.engine.error = OSError(errno.ENOSPC, "No space left on device")
+    assert not push_backlog(node)
+    assert node.budget.used < 1.5 * MIB
+    node.storage.engine.error = None
+    await node.settle(lambda: node.lead() is not None and not node.machine.memory.full)
+    assert push_backlog(node)
 
 
 @on_a_loop

@@ -243,6 +243,15 @@ def test_a_snapshot_is_loaded_into_pages_and_deleting_the_key_frees_them(kind):
     assert (store.engine.records, store.memory) == ({}, 0)
 
 
+@pytest.mark.parametrize("add", ["RPUSH k", "XADD k * f"])
+def test_a_few_long_elements_after_many_short_ones_are_noticed(add):
+    node = Node(FixedTier(ColdStore(MemoryEngine()), 2 * MIB))
+    node.run_fast([f"{add} x"] * 11_000)
+    for _ in range(30):
+        node.send([f"{add} {'x' * 200_000}"])
+        assert resident_bytes(node) < 2.5 * MIB
+
+
 def test_short_lists_of_long_elements_leave_nothing_pinned():
     node = Node(FixedTier(ColdStore(MemoryEngine()), MIB))
     keys = [b"%d" % number for number in range(10)]
