@@ -1,4 +1,4 @@
-"""Measures eviction on real nodes: ``python -m benchmarks.eviction hits | cost | resident | learned [--eventual]``.
+"""Measures eviction on real nodes: ``python -m benchmarks.eviction hits | cost | resident | learned | function [--eventual]``.
 
 docs/benchmarks.md describes the method.
 """
@@ -43,6 +43,11 @@ LOADS: Final = (
     ("SET, each evicts a key", 12 * MIB, 10**9, ("-t", "set", "-d", "64")),
     ("HSET, below the limit", AMPLE_BYTES, 100_000, ("HSET", "hash:__rand_int__", "field", "value")),
 )
+LIBRARY: Final = """#!lua name=eviction
+redis.register_function('keep', function(name, kind, size, ttl, idle)
+  if kind == 'list' or kind == 'stream' or name:sub(1, 5) == 'lock:' then return false end
+  return idle
+end)"""
 
 
 class _Eventual(RaftKV):
@@ -115,15 +120,15 @@ def _load(port: int, requests: int, keys: int, *args: str) -> list[str]:
 
 
 def microseconds(
-    system: RaftKV | RedisStandalone, limit: int, keys: int, args: Sequence[str], *, learns: bool = False
+    system: RaftKV | RedisStandalone, limit: int, keys: int, args: Sequence[str], *, policy: str = ""
 ) -> list[float]:
     """Return the CPU time per command over all processes, for a twin without a limit and for ``system`` with one.
 
-    With ``learns``, both have the limit: the twin under LRU, and ``system`` under learned eviction.
+    With a ``policy``, both have the limit: the twin under LRU, and ``system`` under that policy.
     """
     with type(system)(system.directory / "twin") as twin:
-        _reset(_connect(system.port), limit, LEARNED_POLICY if learns else "allkeys-lru")
-        if learns:
+        _reset(_connect(system.port), limit, policy or "allkeys-lru")
+        if policy:
             _reset(_connect(twin.port), limit, "allkeys-lru")
         for item in (twin, system):
             subprocess.run(_load(item.port, 200_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
@@ -162,8 +167,17 @@ def learned(cluster: RaftKV, _reference: RedisStandalone) -> None:
             rates.append(f"{200 * sum(found[len(found) // 2 :]) / len(keys):.1f}%")
         print(f"| hits, {name} | {' | '.join(rates)} |", flush=True)
     for name, limit, count, args in LOADS[:3]:
-        lru, learning = microseconds(cluster, limit, count, args, learns=True)
+        lru, learning = microseconds(cluster, limit, count, args, policy=LEARNED_POLICY)
         print(f"| {name} | {lru:.1f} µs | {learning:.1f} µs |", flush=True)
+
+
+def function(cluster: RaftKV, _reference: RedisStandalone) -> None:
+    """Print the CPU time per command under LRU and under an eviction function."""
+    redis.Redis("127.0.0.1", cluster.port, db=1).function_load(LIBRARY)  # database 0 may be eventual
+    print("| load | LRU | function |\n|---|---|---|")
+    for name, limit, count, args in LOADS[1:3]:
+        lru, scored = microseconds(cluster, limit, count, args, policy="function:keep")
+        print(f"| {name} | {lru:.1f} µs | {scored:.1f} µs ({scored / lru:.2f} times) |", flush=True)
 
 
 def resident(cluster: RaftKV, _reference: RedisStandalone) -> None:
@@ -187,7 +201,7 @@ def resident(cluster: RaftKV, _reference: RedisStandalone) -> None:
 
 def main() -> None:
     """Start both systems and run one of the measurements."""
-    parts = {item.__name__: item for item in (hits, cost, resident, learned)}
+    parts = {item.__name__: item for item in (hits, cost, resident, learned, function)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--eventual", action="store_true", help="measure an eventual database")

@@ -11,6 +11,7 @@ from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar, cast
 
+from raftkv.config.policies import MemoryPolicy
 from raftkv.util.databases import DATABASES, DATABASES_MAX
 from raftkv.util.setting_types import (
     GIB,
@@ -573,15 +574,15 @@ class SettingsSchema:
     )
     maxmemory_policy: str = _setting(
         "noeviction",
-        Choice((*POLICIES, LEARNED_POLICY, TIER_POLICY)),
-        "Eviction policy at the memory limit; tier moves cold values to disk instead of evicting keys. If no memory "
-        "can be freed, writes are rejected (OOM).",
+        MemoryPolicy((*POLICIES, LEARNED_POLICY, TIER_POLICY), POLICIES),
+        "Eviction policy at the memory limit; tier moves cold values to disk instead of evicting keys, and function:NAME "
+        "asks a stored Lua function. If no memory can be freed, writes are rejected (OOM).",
         runtime=True,
     )
     maxmemory_samples: int = _setting(
         5,
         Integer(1, INT31_MAX),
-        "Keys sampled per eviction. Values above 64 are treated as 64.",
+        "Keys sampled per eviction. Values above 64 are treated as 64. An eviction function gets half as many, rounded up.",
         runtime=True,
     )
     lfu_log_factor: int = _setting(

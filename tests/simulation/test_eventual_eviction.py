@@ -17,6 +17,7 @@ from raftkv.server.eventual.eviction import KEYS_PER_STEP, SYNC_S, TAKEOVER_S, E
 from raftkv.server.memory import MemoryBudget
 from tests.repetition import each_once
 from tests.simulation.eventual_single_writer import drain
+from tests.unit.server.test_eviction_function import KEEP_LOCKS, load
 from tests.unit.server.test_memory import Node, commands
 
 LIMIT = 2 << 20
@@ -279,3 +280,33 @@ def test_a_burst_in_a_linearizable_database_does_not_refuse_the_first_eventual_w
         assert budget.directives(leader.now, 0)
     assert budget.used > LIMIT * 17 // 16
     assert budget.eventual_headroom == LIMIT // 16
+
+
+def protecting_locks(nodes):
+    caches = Caches("function:keep", nodes)
+    for name in caches.world.names:
+        node = Node()
+        node.apply(load(KEEP_LOCKS))
+        caches.attach(name, node.machine)
+    return caches
+
+
+def test_a_function_protects_keys_from_local_writes_and_from_merges():
+    caches = protecting_locks(3)
+    caches.write("n1", "lock", 100)
+    for name in caches.world.names:  # no message is delivered meanwhile
+        for turn in range(12):
+            caches.write(name, f"{name}:{turn}", 50)
+    assert sum(key.startswith(b"lock") for key in caches.converge()) == 100
+    assert all(budget.used <= LIMIT for budget in caches.budgets.values())
+
+
+def test_a_member_with_only_protected_keys_refuses_writes():
+    caches = protecting_locks(2)
+    for turn in range(30):
+        if caches.budgets["n1"].eventual_headroom >= 0:  # a server refuses a transaction before it reaches the runner
+            caches.write("n1", f"lock:{turn}", 30)
+        caches.wait(0.2)
+    assert caches.evicted == 0
+    assert caches.budgets["n1"].eventual_headroom < 0
+    assert caches.budgets["n1"].used < 1.15 * LIMIT

@@ -77,3 +77,9 @@ def test_an_injected_bug_is_found(finds, monkeypatch, case):
     original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: bug(original, *args))
     finds(Simulator(SHORT, seeds_of(policy)), kind)
+
+
+def test_a_forced_eviction_of_a_protected_key_is_found(finds, monkeypatch):
+    set_ceiling = MemoryState._set_ceiling
+    monkeypatch.setattr(MemoryState, "_set_ceiling", lambda memory, ceiling, *_: set_ceiling(memory, ceiling, b"ANY"))
+    finds(Simulator(replace(PROFILES["protected"], storm_s=2.0, calm_s=0.5)), "wrong victim")

@@ -43,6 +43,9 @@ LATE_MS: Final = 1000
 REPLY_TIMEOUT_S: Final = 0.5
 """A client sends its next request after this long, even without a reply."""
 WIDE_SCRIPT: Final = b"redis.call('SETRANGE', KEYS[1], ARGV[1], 'x') return redis.call('PEXPIRE', KEYS[1], ARGV[2])"
+LIBRARY: Final = b"#!lua name=cache\nredis.register_function('keep', function(_, _, size, ttl, idle) %b end)"
+WORKING: Final = b"return (ttl >= 0 or size > 1000) and idle"
+BROKEN: Final = (b"error('broken')", b"while true do end")
 
 
 def _draw_keys(database: Database, count: int, rng: Random) -> list[bytes]:
@@ -56,7 +59,7 @@ class MemoryChecks:
 
     def __init__(self, world: SimCluster) -> None:
         self.world = world
-        self.policy = POLICIES[world.seed % len(POLICIES)]
+        self.policy = "function:keep" if world.profile.eviction_function else POLICIES[world.seed % len(POLICIES)]
         self.kept: list[bytes] = []
         """Acknowledged keys without a deadline."""
         self.refused: list[bytes] = []
@@ -150,6 +153,8 @@ class CacheClient(SequentialClient):
         if not self._planned:
             plans = [self._keep], [self._wide], [self._scripts], [self._transaction], [self._burst] * 3
             (self._planned,) = self.rng.choices(plans, (16, 4, 2, 4, 1))
+            if self.world.profile.eviction_function and (self._requests == 1 or self.rng.random() < 0.2):
+                self._planned.append(self._change_function)
         self.world.scheduler.after(REPLY_TIMEOUT_S, self._finish, self._requests)
         leader.later(0.0, self._propose, leader, *self._planned.pop()(), self._requests)
 
@@ -170,6 +175,10 @@ class CacheClient(SequentialClient):
 
     def _ttl(self) -> bytes:
         return b"%d" % self.rng.choice((20, 100, 300))
+
+    def _change_function(self) -> tuple[int, list[list[bytes]]]:
+        (body,) = self.rng.choices((WORKING, *BROKEN, None), (9, 1, 1, 1))
+        return PLAIN, [[b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY % body] if body else [b"FUNCTION", b"FLUSH"]]
 
     def _keep(self) -> tuple[int, list[list[bytes]]]:
         return PLAIN, [[b"SET", self._key(), b"kept"]]

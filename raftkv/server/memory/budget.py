@@ -22,11 +22,13 @@ from typing import Final
 from raftkv.branches.table import headers_of
 from raftkv.commands.request_memory import beside_copies
 from raftkv.config import LEARNED_POLICY, TIER_POLICY, Settings
+from raftkv.config.policies import split_policy
 from raftkv.fast import FORM
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group, jobs_group, reclaim_group
 from raftkv.server.memory.eviction import DrawKeys, EvictionSelector
+from raftkv.server.memory.eviction_function import EvictionFunction
 from raftkv.server.memory.limits import BASE_BYTES, effective_settings, tier_limit
 from raftkv.store.cold import ColdStore
 from raftkv.store.database.loads import REQUEST_SHARE
@@ -81,7 +83,7 @@ so without a bound, eviction would empty the database and still free nothing.
 REBUILD_SHARE: Final = 4
 """An index that has fitted before may exceed the limit by this fraction, so that a full node can rebuild it."""
 SEARCH_PAUSE_MS: Final = 1000
-"""The pause after a search that found only keys shared with a branch. Such a search is slow, and would fail again."""
+"""The pause after a search that found only protected keys, or keys shared with a branch. It is slow, and would fail again."""
 MEASURE_INTERVAL_MS: Final = 10
 GROWTH_FACTOR_MAX: Final = 256
 """Far from the limit, entries are proposed without measuring for up to MEASURE_INTERVAL_MS, as long as no directive
@@ -141,6 +143,9 @@ class MemoryBudget:
         self.on_settings: Callable[[], None] = lambda: None
         self.draw_keys: DrawKeys | None = None
         """Replaces the ledger's sampling, which follows key hashes and so differs between processes."""
+        self.function: EvictionFunction | None = None
+        self.function_failures = 0
+        self._next_probe_ms = 0
         self._usage = KeyspaceUsage(rng, self._configure)
         self._indexed = False, False
         self._peer_limit = 0
@@ -165,9 +170,22 @@ class MemoryBudget:
         self.tier_limit = tier_limit(settings, self.available)
         self._backlog, self._next_search_ms, self._margin = None, 0, 0
         self.set_peer_limit(self._peer_limit)
+        name, self._built_in = split_policy(settings.maxmemory_policy)
+        self.function = EvictionFunction(name, self._choose_policy) if name else None
+        self._choose_policy()
+        self.on_settings()
+
+    def _choose_policy(self) -> None:
+        """Set :attr:`policy`, the built-in policy in force. A function needs the samples and the counters of LFU."""
+        self.function_failures += bool(self.function_error)
+        self.policy = "allkeys-lfu" if self.function and not self.function_error else self._built_in
         for usage in self.usages.values():
             self._configure(usage)
-        self.on_settings()
+
+    @property
+    def function_error(self) -> str:
+        """Why the fallback of an eviction function is in force, or empty."""
+        return "" if self.function is None else self.function.error
 
     def set_peer_limit(self, peer_limit: int) -> None:
         """Record the lowest ``maxmemory`` among the peers that do not tier, or 0 if none has a limit.
@@ -225,7 +243,7 @@ class MemoryBudget:
 
     def _configure(self, usage: MemoryUsage) -> None:
         ledger, settings = usage.ledger, self.settings
-        ledger.by_frequency = settings.maxmemory_policy.endswith("lfu")
+        ledger.by_frequency = self.policy.endswith("lfu")
         ledger.log_factor, ledger.decay_ms = settings.lfu_log_factor, settings.lfu_decay_time * MINUTE_MS
 
     # ------------------------------------------------------------ accounting
@@ -251,6 +269,26 @@ class MemoryBudget:
         if self.cold_store is not None and self.usages:
             self.used += self.cold_store.memory + self.engine_bytes
         self.peak = max(self.peak, self.used)
+        if self.function is not None:
+            self.function.update(self._machine.keyspace.library.functions, now_ms)
+            self._probe(self.function.exhausted)
+
+    def _probe(self, exhausted: set[bool]) -> None:
+        """Search again, after a pause, where only protected keys were found. Until then, nothing there is evictable."""
+        if not exhausted:
+            self._next_probe_ms = self._now_ms + SEARCH_PAUSE_MS
+        elif self.used + self.slack // 2 < self.limit:
+            exhausted.clear()
+        elif self._now_ms >= self._next_probe_ms:
+            self._next_probe_ms = self._now_ms + SEARCH_PAUSE_MS
+            for eventual in sorted(exhausted):
+                exhausted.remove(eventual)
+                victims = self.victims(eventual=eventual)
+                victims.choose(1)
+                victims.release()
+
+    def _policy_for(self, *, eventual: bool) -> str:
+        return "noeviction" if self.function is not None and eventual in self.function.exhausted else self.policy
 
     def count_evicted(self, keys: int) -> None:
         """Add ``keys`` to the ``evicted_keys`` statistic, for evictions that did not go through the Raft log."""
@@ -330,7 +368,9 @@ class MemoryBudget:
         """
         if not (self.limit and self.evicts) or (eventual and not (self.eventual_evicts and self.complete)):
             return 0
-        expiring, total = self.settings.maxmemory_policy.startswith("volatile"), 0
+        if self._policy_for(eventual=eventual) == "noeviction":
+            return 0
+        expiring, total = self.policy.startswith("volatile"), 0
         for usage in self.usages.values():
             database = usage.database
             if database.size and database.evictable and database.eventual == eventual:
@@ -365,7 +405,9 @@ class MemoryBudget:
         leader time to evict keys from the linearizable databases.
         """
         if self.eventual_can_evict:
-            return max(self.limit - self.used, 0) + self.slack
+            # With a function, only a search shows whether eviction can keep up, so the excess needs a bound.
+            bound = MAX_HEADROOM_BYTES if self.function is None else self.limit + self.slack - self.used
+            return min(max(self.limit - self.used, 0), bound) + self.slack
         if self.tiers:
             return -self._above
         grace = self.limit // 16 if self.evicts and not self._machine.memory.full else 0
@@ -490,6 +532,10 @@ class MemoryBudget:
         """
         if in_flight_bytes and self._machine.keyspace.copy_meter is not None and self._may_expiry_fill_ram():
             return False
+        if in_flight_bytes and self.function is not None:
+            self.refresh(self._now_ms)
+            if 0 < self.limit < self.used + self.slack:  # an entry in flight could turn a victim into a protected key
+                return False
         growth = 8 if FORM == "c" else 16  # small containers take twice the memory in Python
         return not self.limit or growth * in_flight_bytes < max(self.limit - self.used, self.limit // 16)
 
@@ -551,7 +597,13 @@ class MemoryBudget:
                 groups.append(reclaim_group(reclaimed))
                 victims.freed += reclaimed
             if self._may_search:
+                failures = self.function_failures
                 victims.choose(target)
+                if self.function_failures != failures:  # the fallback takes over within this entry
+                    victims.release()
+                    victims = self.victims()
+                    victims.freed = reclaimed
+                    victims.choose(target)
                 if not victims.freed:
                     self._next_search_ms = self._now_ms + SEARCH_PAUSE_MS
         groups += [evict_group(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
@@ -576,7 +628,8 @@ class MemoryBudget:
             return []
         if not self.limit or version not in GROWTH_CEILING:
             return [] if headroom is None else [ceiling_group(memory.revision, None)]
-        evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
+        # Apply cannot ask a function which keys it protects, because its arguments differ between replicas.
+        evictable = NONE if self.function or not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
         slack, spare = self.slack, self._least_spare_bytes
         has_branches = version in REQUEST_BUDGET and self._machine.keyspace.sharing_databases > 0
         if self.tiers and not self.is_disk_full:
@@ -599,9 +652,8 @@ class MemoryBudget:
         linearizable ones.
         """
         usages = {number: usage for number, usage in self.usages.items() if usage.database.eventual == eventual}
-        return EvictionSelector(
-            usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng, self.draw_keys
-        )
+        policy, function = self._policy_for(eventual=eventual), None if self.function_error else self.function
+        return EvictionSelector(usages, policy, self.settings.maxmemory_samples, self._rng, self.draw_keys, function)
 
     def _done(self, victims: EvictionSelector | None) -> None:
         if victims is not None:

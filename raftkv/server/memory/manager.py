@@ -84,6 +84,7 @@ class MemoryManager(Component):
         """Whether the last step found no limit in force, and left nothing to undo or to log."""
         self._severity, self._severity_at = 0, 0.0
         self._announced: object = (0, "noeviction")
+        self._failures_logged = 0
         memory.on_settings = self._on_settings
 
     def attach(self, events: GroupEvents) -> None:
@@ -223,6 +224,11 @@ class MemoryManager(Component):
                     available=budget.available,
                     needed=needed,
                 )
+        if budget.function_error and budget.function_failures != self._failures_logged:
+            self._failures_logged = budget.function_failures
+            self._log.warning(
+                "eviction function failed", policy=policy, fallback=budget.policy, error=budget.function_error
+            )
         severity = 2 if self._memory.full else int(budget.above_warning)
         if severity > self._severity:
             self._log.warning(_WARNINGS[severity], used_memory=budget.used, maxmemory=limit, policy=policy)

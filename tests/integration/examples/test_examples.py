@@ -45,6 +45,7 @@ EXPECTED = {
         r"repairing customer:1: \$\.plan is missing \(required\)\nviolations left: \[\]",
         r"customer:1 spends 30 and has 0 left",
     ],
+    "custom_eviction.py": [r"allkeys-lru: 0 lock, 0 jobs", r"function:keep: 1 lock, 3 jobs and \d{3} of 5000"],
     "learned_cache.py": [r"allkeys-lru: [12]?\d% of the popular", r"allkeys-learned: ([89]\d|100)% of the popular"],
     "latency_percentiles.py": [
         r"latency:web1 holds 900 samples in 160 bytes",
