@@ -89,6 +89,8 @@ class Profile:
     """The memory limit in bytes. It enables the clients of :mod:`chaos.sim.workloads.memory`; other clients expect no
     eviction.
     """
+    eviction_function: bool = False
+    """Whether a Lua function chooses the victims, instead of a built-in policy."""
     tiering: float = 0.0
     """The probability that a node runs with a disk tier (:mod:`chaos.sim.cluster.tier`), drawn at each start."""
     think_s: float = 0.1
@@ -502,6 +504,20 @@ _ALL: Final = (
         {"kill": 3, "kill_leader": 2, "power": 1, "isolate_leader": 2, "isolate_follower": 2, "transfer": 3},
         0.6,
         maxmemory=300_000,
+        clients=0,
+        snapshot_entries=15,
+        retain_bytes=0,
+        think_s=0.08,
+        chunk_bytes=20_000,
+        segment_bytes=256 << 10,
+    ),
+    Profile(
+        "protected",
+        "a cache at maxmemory whose eviction function protects some keys, and is sometimes broken or missing",
+        {"kill": 3, "kill_leader": 2, "isolate_leader": 2, "transfer": 3},
+        0.6,
+        maxmemory=300_000,
+        eviction_function=True,
         clients=0,
         snapshot_entries=15,
         retain_bytes=0,

@@ -132,6 +132,8 @@ def _control_requirement(order: Argv) -> VersionRequirement:
         policy = dict(zip(order[2::2], order[3::2], strict=False)).get(b"maxmemory_policy", b"")
         if policy in _POLICIES:
             return _POLICIES[policy]
+        if policy.startswith(b"function:"):
+            return VersionRequirement(V11, "an eviction function")
     if order[0] not in V3_COMPONENTS:
         return VersionRequirement(V4, "this request")
     own, inner = VersionRequirement(V3, V3_COMPONENTS[order[0]]), NO_REQUIREMENT

@@ -84,6 +84,7 @@ def _memory(node: Node, _status: ReplicationStatus) -> Fields:
     budget.refresh(int(1000 * node.clock.monotonic()))
     used, peak = (budget.used, budget.peak) if budget.accounting_enabled else (usage.rss_bytes, usage.rss_peak_bytes)
     peak_percent = 100 * used / peak if peak else 0.0
+    error = budget.function_error
     return {
         "used_memory": used,
         "used_memory_human": human_bytes(used),
@@ -97,6 +98,8 @@ def _memory(node: Node, _status: ReplicationStatus) -> Fields:
         "maxmemory": budget.limit,
         "maxmemory_human": human_bytes(budget.limit),
         "maxmemory_policy": budget.settings.maxmemory_policy,
+        "eviction_function_failures": budget.function_failures,
+        **({"eviction_fallback": budget.policy, "eviction_function_error": error} if error else {}),
         "memory_available": budget.available,
         "memory_warning": int(budget.above_warning),
         "memory_full": int(node.machine.memory.full),

@@ -72,6 +72,12 @@ def memory_metrics() -> tuple[Metric, ...]:
             "Keys evicted because of maxmemory.",
             unlabeled(lambda s: s.node.machine.memory.evicted_keys),
         ),
+        Metric(
+            "raftkv_eviction_fallback",
+            "gauge",
+            "1 while the eviction function is missing, broken or too slow, so that its fallback policy applies.",
+            unlabeled(lambda s: bool(s.node.memory.function_error)),
+        ),
     )
 
 
