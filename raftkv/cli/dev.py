@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Final
@@ -27,7 +28,9 @@ from raftkv.cli.program import program
 from raftkv.cli.progress import Progress
 from raftkv.cli.shards.render import progress_text
 from raftkv.config import SETTINGS, Settings, load
+from raftkv.config.temporary import SMALL_FILES
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.util.temporary import LockedDirectory
 
 STOP_GRACE_S: Final = 10.0
 """Grace period between SIGTERM and SIGKILL."""
@@ -87,6 +90,8 @@ class Cluster:
     node_flags: dict[int, list[str]] = field(default_factory=dict)
     """Further arguments by a node's position in its shard."""
     restart: bool = False
+    temporary: LockedDirectory | None = None
+    """The directory of ``--in-memory``. The nodes inherit its lock, because they outlive a killed supervisor."""
     user: str = ""
     password: str = field(default="", repr=False)
     """The credentials with which new shards are added."""
@@ -146,7 +151,8 @@ class Cluster:
             extra += ["--grpc-listen", f"{LOOPBACK}:{self.grpc_ports[member.node_id]}"]
         if member.node_id in self.proxy_ports:
             extra += ["--proxy-listen", f"{LOOPBACK}:{self.proxy_ports[member.node_id]}"]
-        return NodeProcess(member, spawn(member, self.shards[member.shard], extra), size)
+        start = spawn if self.temporary is None else partial(spawn, pass_fds=[self.temporary.lock])
+        return NodeProcess(member, start(member, self.shards[member.shard], extra), size)
 
     def _api_url(self, member: Member) -> str:
         scheme = "https" if self.tls_flags.cli else "http"
@@ -281,7 +287,7 @@ class Cluster:
             echo("Every node accepts every command. In another terminal, try:")
         for command, comment in self._examples(leader_member):
             echo(f"  {command}   # {comment}" if comment else f"  {command}")
-        echo("Ctrl-C here stops all nodes and keeps their data.")
+        echo(f"Ctrl-C here stops all nodes and {'discards' if self.temporary else 'keeps'} their data.")
         echo("")
         if self.has_console and (url := next(filter(None, map(self._api_url, self.members)), "")):
             echo(f"Open the web console:  {url}/console")
@@ -418,6 +424,11 @@ def placement_flags(nodes: int, zones: str, priorities: str) -> dict[int, list[s
             load(None, {}, {setting: value})  # report an invalid value once, before any node starts
             flags.setdefault(position, []).append(f"{SETTINGS[setting].flag}={value}")
     return flags
+
+
+def in_memory_flags(settings: Settings) -> list[str]:
+    """Return the nodes' arguments for ``--in-memory``. The supervisor owns the files, so a restarted node keeps its log."""
+    return ["--no-in-memory", *(f"{SETTINGS[name].flag}={getattr(settings, name)}" for name in SMALL_FILES)]
 
 
 def describe_exit(code: int) -> str:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from raftkv.cli.lean_imports import lean_imports
 from raftkv.config import OTHER_FLAGS, SETTINGS, load
+from raftkv.config.temporary import require_memory_directory, temporary_directory
 from raftkv.errors import RaftKVError
 from raftkv.util.garbage import without_gc
 from raftkv.util.setting_types import YesNo
@@ -59,7 +62,12 @@ def serve(given: dict[str, Any]) -> int:
         from raftkv.server import start
 
     try:
-        return start.run(settings)
+        with ExitStack() as cleanup:
+            if settings.in_memory:
+                directory = temporary_directory(require_memory_directory())
+                cleanup.callback(directory.remove)
+                settings = replace(settings, data_dir=Path(directory.path))
+            return start.run(settings)
     except RaftKVError as error:
         print(f"raftkv: {error.message}", file=sys.stderr)
         return EXIT_CONFIG

@@ -40,6 +40,14 @@ def conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]
             ("eventual", "databases"),
             f"eventual lists database {highest}, but there are {settings.database_count}; set databases = {highest + 1}",
         )
+    if settings.in_memory and (settings.join or len(settings.peers) > 1):
+        yield (
+            ("in_memory", "peers", "join"),
+            (
+                "an in_memory node forgets its votes and its log when it stops, so it takes neither peers nor join; use "
+                "`raftkv dev --in-memory`, or give each member a data_dir on a tmpfs"
+            ),
+        )
     if settings.redirect == "moved" and not settings.cluster_enabled:
         yield (
             ("redirect", "cluster_enabled"),

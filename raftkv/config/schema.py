@@ -206,6 +206,11 @@ class SettingsSchema:
         derived="c- and a hash of the sorted ids in peers",
     )
     data_dir: Path = _setting(Path("data"), FilePath(), "Directory of the log and the snapshots.", flag="--data")
+    in_memory: bool = _setting(
+        False,
+        YesNo(),
+        "Keep the files of a single node under /dev/shm instead of in data_dir, and discard all data when it stops.",
+    )
 
     # -- Security
     requirepass: Secret = _setting(Secret(""), Password(), "Password that clients must send with AUTH.", runtime=True)
@@ -675,8 +680,8 @@ class SettingsSchema:
     snapshot_log_bytes: int = _setting(
         256 * MIB,
         Size(MIB, 1024 * GIB),
-        "Take a snapshot after this much log. At the default value, the log must also have grown by twice the "
-        "uncompressed size of the last snapshot; any other value is a fixed threshold. Up to this amount is retained "
+        "Take a snapshot after this much log. At the default value or with in_memory, the log must also have grown by "
+        "twice the uncompressed size of the last snapshot; any other value is a fixed threshold. Up to this amount is retained "
         "for live followers that lag. With tiering, the threshold is at least the size of the last snapshot, and twice "
         "that size is retained.",
     )

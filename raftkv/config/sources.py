@@ -12,6 +12,7 @@ from typing import Final
 from raftkv.config.aliases import FLAGS, NAMES, TABLES, RawSetting, add_value, table_keys, translate
 from raftkv.config.schema import ENVIRONMENT_PREFIX, SETTINGS
 from raftkv.config.settings import ConflictError, Settings, invalid_value_error
+from raftkv.config.temporary import TEMPORARY_DEFAULTS
 from raftkv.errors import ConfigError
 from raftkv.util.secret_files import without_line_end
 from raftkv.util.text_encoding import read_text
@@ -66,6 +67,11 @@ def _build(given: dict[str, RawSetting]) -> Settings:
             values[name] = setting.kind.read(raw_setting.value)
         except ValueError as error:
             raise invalid_value_error(setting, raw_setting.value, raw_setting.source, error) from None
+    if values.get("in_memory"):
+        if "data_dir" in given and given["data_dir"].rank >= given["in_memory"].rank:
+            sources = f"{given['in_memory'].source}; {given['data_dir'].source}"
+            raise ConfigError(f"in_memory and data_dir are both given ({sources}); keep one of them")
+        values = TEMPORARY_DEFAULTS | values
     try:
         return Settings(**values)
     except ConflictError as error:

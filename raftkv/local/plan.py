@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from raftkv.admin.topology import LOOPBACK
 from raftkv.config import SETTINGS, Settings, load_keywords
+from raftkv.config.temporary import TEMPORARY_DEFAULTS, require_memory_directory
 from raftkv.errors import ConfigError
-from raftkv.platform.files import memory_directory
 from raftkv.platform.sockets import reserve_ports
 from raftkv.util.setting_types import FilePath, Location
 
@@ -23,18 +23,6 @@ DEFAULTS: Final = {
     "heartbeat_ms": 15,
     "loglevel": "warning",
 }
-TEMPORARY_DEFAULTS: Final = {
-    "fsync": "no",
-    "eventual_fsync": "no",
-    # Keep the files small: a container's /dev/shm has only 64 MiB.
-    "segment_bytes": "1mb",
-    "snapshot_log_bytes": "8mb",
-    "log_retain_bytes": 0,
-    "disk_reserve_bytes": 0,
-    "disk_low_bytes": "2mb",
-    "disk_high_bytes": "4mb",
-}
-"""Further defaults for a node whose data is discarded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +59,7 @@ def make_plan(
     given = {name: value for name, value in given.items() if value is not None}
     keywords: dict[str, Any] = dict(DEFAULTS)
     if data_dir is None:
-        temporary_in = _memory_directory() if in_memory else _temporary_directory()
+        temporary_in = require_memory_directory() if in_memory else _temporary_directory()
         # A placeholder, so that other paths are not checked against the default data_dir, which is relative.
         keywords |= {**TEMPORARY_DEFAULTS, "data_dir": f"{temporary_in}/raftkv-XXXXXXXX"}
     elif in_memory:
@@ -89,12 +77,6 @@ def make_plan(
     if options.get("db") in settings.databases:  # other clients need its number in the URL
         options["db"] = settings.databases[options["db"]]
     return Plan(keywords, cwd, temporary_in, {"nodes": [settings.advertise], **options}, start_timeout_s)
-
-
-def _memory_directory() -> str:
-    if (directory := memory_directory()) is None:
-        raise ConfigError("in_memory needs /dev/shm, which this system lacks; omit it to use a temporary directory")
-    return directory
 
 
 def _temporary_directory() -> str:

@@ -16,11 +16,9 @@ from __future__ import annotations
 import gc
 import os
 import select
-import shutil
 import signal
 import socket
 import sys
-import tempfile
 import time
 import traceback
 from contextlib import ExitStack, suppress
@@ -28,6 +26,7 @@ from typing import Any, Final, NoReturn
 
 from raftkv.admin import probe
 from raftkv.config import Settings, load_keywords
+from raftkv.config.temporary import temporary_directory
 from raftkv.errors import RaftKVError
 from raftkv.local import messages
 from raftkv.platform.processes import die_with
@@ -145,8 +144,9 @@ def _supervise(owner: Owner, request: dict[str, Any]) -> str | None:
         try:
             os.chdir(request["cwd"])
             if request["temporary_in"]:
-                keywords["data_dir"] = temporary = tempfile.mkdtemp(prefix="raftkv-", dir=request["temporary_in"])
-                cleanup.callback(shutil.rmtree, temporary, ignore_errors=True)
+                directory = temporary_directory(request["temporary_in"])
+                cleanup.callback(directory.remove)
+                keywords["data_dir"] = temporary = directory.path
             settings = load_keywords(keywords)
             node = NodeProcess(settings)
         except (OSError, RaftKVError) as error:
