@@ -215,7 +215,11 @@ def server_command(member: Member, members: Sequence[Member], extra: Sequence[st
 
 
 def spawn(
-    member: Member, members: Sequence[Member], extra: Sequence[str] = (), env: Mapping[str, str] | None = None
+    member: Member,
+    members: Sequence[Member],
+    extra: Sequence[str] = (),
+    env: Mapping[str, str] | None = None,
+    pass_fds: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
     """Start ``member``, append its output to its log, and write its pid file.
 
@@ -229,6 +233,7 @@ def spawn(
             stdout=log,
             stderr=log,
             process_group=0,
+            pass_fds=pass_fds,
             env={**os.environ, **search_path(), **(env or {})},
         )
     member.pid_file.write_text(f"{process.pid}\n")

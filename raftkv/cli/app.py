@@ -44,6 +44,7 @@ from raftkv.cli.storage.restore import restore
 from raftkv.cli.storage.snapshot import app as snapshot_app
 from raftkv.cli.storage.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
+from raftkv.config.temporary import require_memory_directory, temporary_directory
 from raftkv.errors import ConfigError
 from raftkv.revision import COMMIT
 from raftkv.util.setting_types import YesNo
@@ -164,6 +165,9 @@ def _dev(
     data: Annotated[Path, typer.Option("--data", help="Directory; node i's data is in DATA/node<i>/data.")] = Path(
         "data"
     ),
+    in_memory: Annotated[
+        bool, typer.Option("--in-memory", help="Keep the files under /dev/shm, and discard them at the end.")
+    ] = False,
     config: Annotated[Path | None, typer.Option("--config", help="TOML file with settings for every node.")] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart nodes that exit unexpectedly.")] = False,
     eventual: Annotated[
@@ -190,6 +194,13 @@ def _dev(
     from raftkv.admin import tls, topology
     from raftkv.cli import dev
 
+    directory = None
+    if in_memory:
+        if data != Path("data"):
+            raise ConfigError("--in-memory and --data are both given; keep one of them")
+        directory = temporary_directory(require_memory_directory())
+        context.call_on_close(directory.remove)
+        data = Path(directory.path)
     stored = topology.shards_in(data)
     members = topology.sharded_layout(stored if shards is None else shards, nodes, port, data)
     if shards is not None and shards < stored:
@@ -201,7 +212,10 @@ def _dev(
     flags = ({"eventual": eventual} if eventual else {}) | ({"faults": "yes"} if faults else {})
     if with_tls:
         context.with_resource(tls.local_authority(data / "tls"))
+    flags |= {"in_memory": "yes"} if in_memory else {}
     settings = load(config, os.environ, flags)  # report an invalid setting once, before any node starts
+    if settings.in_memory and not in_memory:
+        raise ConfigError(f"the setting in_memory is for a single node; use {program()} dev --in-memory")
     tls_flags = dev.TlsFlags.of(settings, tls.arguments())
     api_ports = topology.api_ports(members, api_port)
     grpc_ports = topology.ports_from(members, grpc_port, "--grpc-port", api_ports.values()) if grpc_port else {}
@@ -214,7 +228,9 @@ def _dev(
             *([] if config is None else ["--config", str(config)]),
             *(["--eventual", eventual] if eventual else []),
             *(["--faults"] if faults else []),
+            *(dev.in_memory_flags(settings) if in_memory else []),
         ],
+        temporary=directory,
         node_flags=dev.placement_flags(nodes, zones, priorities),
         restart=restart,
         user="admin" if settings.admin_password else "",

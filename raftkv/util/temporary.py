@@ -25,26 +25,26 @@ def large_files_directory() -> str:
 class LockedDirectory:
     """A private directory that stays locked while its process lives, so that others can remove it after a kill."""
 
-    def __init__(self, parent: str) -> None:
+    def __init__(self, parent: str, prefix: str = PREFIX) -> None:
         """Create the directory in ``parent``, and remove the abandoned ones there. Raises OSError."""
-        remove_abandoned(parent)
+        remove_abandoned(parent, prefix)
         while True:  # another process may remove the new directory before it is locked
-            self.path = tempfile.mkdtemp(prefix=PREFIX, dir=parent)
+            self.path = tempfile.mkdtemp(prefix=prefix, dir=parent)
             with suppress(FileNotFoundError):
-                self._lock = _open(self.path)
-                fcntl.flock(self._lock, fcntl.LOCK_EX)
+                self.lock = _open(self.path)
+                fcntl.flock(self.lock, fcntl.LOCK_EX)
                 if Path(self.path).exists():
                     return
-                os.close(self._lock)
+                os.close(self.lock)
 
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)
-        os.close(self._lock)
+        os.close(self.lock)
 
 
-def remove_abandoned(parent: str) -> None:
+def remove_abandoned(parent: str, prefix: str = PREFIX) -> None:
     """Remove each :class:`LockedDirectory` of this user in ``parent`` whose process has died."""
-    for path in Path(parent).glob(PREFIX + "*"):
+    for path in Path(parent).glob(prefix + "*"):
         with suppress(OSError):
             lock = _open(str(path))
             try:

@@ -100,7 +100,9 @@ def make_replica(
             settings.snapshot_entries,
             settings.log_retain_bytes,
             hold_bytes=settings.snapshot_log_bytes,
-            state_multiple=2 if settings.snapshot_log_bytes == Settings().snapshot_log_bytes else 0,
+            state_multiple=2
+            if settings.in_memory or settings.snapshot_log_bytes == Settings().snapshot_log_bytes
+            else 0,
         ),
         snapshot_file=str(Path(directory.path) / IDENTITY),
         report=report,
