@@ -22,7 +22,7 @@ class MemoryPolicy(Choice):
         return f"one of {', '.join(self.options)}, function:NAME, function:NAME:FALLBACK"
 
     def read(self, raw: object) -> str:
-        if not (isinstance(raw, str) and raw.lower().startswith(_PREFIX)):
+        if not (isinstance(raw, str) and is_function(raw.lower())):
             return Choice.read(self, raw)
         name, fallback = split_policy(raw.lower())
         if not re.fullmatch(r"[a-z0-9_]{1,128}", name) or fallback not in self.fallbacks:
@@ -33,9 +33,13 @@ class MemoryPolicy(Choice):
         return raw.lower()
 
 
+def is_function(policy: str) -> bool:
+    return policy.startswith(_PREFIX)
+
+
 def split_policy(policy: str) -> tuple[str, str]:
     """Return the name of a policy's function, which may be empty, and the built-in policy that applies without it."""
-    if not policy.startswith(_PREFIX):
+    if not is_function(policy):
         return "", policy
     name, _, fallback = policy.removeprefix(_PREFIX).partition(":")
     return name, fallback or "noeviction"

@@ -15,8 +15,9 @@ from functools import partial
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
 from raftkv.config import IGNORED_REDIS_SETTINGS, SETTINGS, Settings, change_all, view
+from raftkv.config.policies import is_function
 from raftkv.errors import CommandError, ConfigError, PartialError, RaftKVError
-from raftkv.machine.settings import Changes
+from raftkv.machine.settings import EVICTION_POLICY, Changes
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
@@ -132,6 +133,10 @@ async def _set_for_all(
         raise PartialError(
             f"the memory settings have changed on this shard, but the rest may not have; repeat the command: {error}"
         ) from None
+    if not is_logged and is_function(for_all.get(EVICTION_POLICY) or ""):
+        raise PartialError(
+            "only this shard uses the function; upgrade all to cluster version 11, and repeat the command"
+        )
     _set_locally(node, own, {} if is_logged else keyspace)
     if is_logged:
         if node.catalog.enabled:

@@ -5,6 +5,7 @@ Limits, and the settings of connections, stay with their node or shard. These tw
 * ``notify-keyspace-events`` applies to all nodes of all shards, because a subscriber may be served by any of them.
 * ``maxmemory-policy`` applies to all shards if the connection sees them as one keyspace. Otherwise it is a memory setting
   like the others. So is any change to or from ``tier``, because a shard must first check its disks and its RAM.
+  Any other change to or from a function applies to all shards, also to later ones, because protected keys can move.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from raftkv.config import SETTINGS, TIER_POLICY, change_all
+from raftkv.config.policies import is_function
 from raftkv.machine.settings import EVICTION_POLICY, NOTIFICATIONS, Changes
 from raftkv.server.commands.memory_settings import RESET_VALUE, normalize
 from raftkv.server.context import Node, ServerContext
@@ -42,7 +44,11 @@ def can_stay_local(node: Node, values: Changes) -> bool:
 def policy_for_all(context: ServerContext, memory: Mapping[str, str]) -> Changes:
     """Return the part of a change of memory settings that concerns the other shards too."""
     node, client, policy = context.node, context.client, memory.get(EVICTION_POLICY)
-    if policy is None or not (client.standalone or client.whole_keyspace) or not node.catalog.enabled:
+    if policy is None:
+        return {}
+    shared = node.machine.settings.get(EVICTION_POLICY, "")
+    is_for_all = (client.standalone or client.whole_keyspace) if node.catalog.enabled else bool(shared)
+    if not (is_for_all or is_function(policy) or is_function(shared)):
         return {}
     is_tiered = TIER_POLICY in {policy, node.settings.maxmemory_policy, node.memory.settings.maxmemory_policy}
     return {} if is_tiered else {EVICTION_POLICY: policy or None}

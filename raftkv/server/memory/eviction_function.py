@@ -12,11 +12,10 @@ from typing import Final
 import msgspec
 
 from raftkv.commands.registry import Context
-from raftkv.commands.scripts.function_index import get_function_index
+from raftkv.commands.scripts.function_index import Function, get_function_index
 from raftkv.commands.scripts.runtime import ScriptRuntime
 from raftkv.errors import CommandError
 from raftkv.fast import KeyTable, key_slot
-from raftkv.scripting import Program
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
@@ -71,7 +70,8 @@ class EvictionFunction:
         self._library = Library()
         self._runtime = self._library.runtimes[LATEST] = ScriptRuntime(LATEST, BATCH_STEPS)
         self._context = Context(Keyspace())
-        self._program: Program | None = None
+        self._function: Function | None = None
+        self._script = b""
         self._now_ms = self._retry_ms = 0
 
     def update(self, libraries: dict[bytes, bytes], now_ms: int) -> None:
@@ -80,10 +80,10 @@ class EvictionFunction:
         if libraries is not self._library.functions:
             self._library.set_functions(libraries)
             self.exhausted.clear()
-            found = get_function_index(self._library, LATEST).find(self.name.encode())
-            self._program = found and Program(found.program.digest, _BEFORE + found.program.code + _AFTER)
+            self._function = found = get_function_index(self._library, LATEST).find(self.name.encode())
+            self._script = _BEFORE + found.program.code + _AFTER if found else b""
             self._set_error("" if found else "no such function; load its library with FUNCTION LOAD")
-        elif self.error and self._program and now_ms >= self._retry_ms:
+        elif self.error and self._function and now_ms >= self._retry_ms:
             self._set_error("")
 
     def rank(self, number: int, usage: MemoryUsage, keys: list[bytes]) -> list[tuple[float, int, bytes]]:
@@ -97,7 +97,8 @@ class EvictionFunction:
         return [] if self.error else rows
 
     def _rank_batch(self, number: int, usage: MemoryUsage, keys: list[bytes]) -> list[tuple[float, int, bytes]]:
-        assert self._program is not None
+        assert self._function is not None
+        program = self._function.program._replace(code=self._script, function=None)
         database, now_ms = usage.database, usage.database.now_ms
         sizes, idle_times, frequencies = zip(*map(usage.ledger.row, keys), strict=True)
         tables = [*map(database.bucket, map(key_slot, keys))]
@@ -106,8 +107,8 @@ class EvictionFunction:
         deadlines = map(KeyTable.deadline, tables, keys) if database.expires_count else ()
         ttls = [max(at_ms - now_ms, 0) if at_ms else -1 for at_ms in deadlines]
         facts = encode_msgpack((kinds, sizes, ttls, idle_times, frequencies, number))
-        argv = [b"EVAL", b"", b"", *keys, self._program.digest, facts]
-        reply = self._runtime.run(self._context, self._program, argv, len(keys), None, reads=True)
+        argv = [b"EVAL", b"", b"", *keys, program.digest, facts]
+        reply = self._runtime.run(self._context, program, argv, len(keys), None, reads=True)
         if isinstance(reply, CommandError):
             raise reply
         return [row for row in zip(_decode(reply), sizes, keys, strict=True) if row[0] is not False]

@@ -71,7 +71,7 @@ def test_writes_are_refused_while_everything_is_protected():
     node = leader("return ttl >= 0 and 1")
     fill(node)
     assert node.machine.memory.full
-    assert not (node.machine.memory.evicted_keys or node.budget.is_due)
+    assert (node.machine.memory.evicted_keys, node.budget.is_due) == (0, False)
     node.lead(commands(*(f"EXPIRE lock{n} 1000" for n in range(100))))
     for _ in range(12):
         node.lead(commands("DEL none"))
