@@ -569,6 +569,11 @@ class SettingsSchema:
         "The number of databases, and their names for SELECT, `raftkv cli -n` and the Python client; same on every node. "
         "There are 16, or as many as the names need. The cluster keeps the highest number that any node has asked for.",
     )
+    create_databases: bool = _setting(
+        False,
+        YesNo(),
+        "Create a database when a client selects an unknown name; same on every node. The name is permanent.",
+    )
 
     # -- Memory
     maxmemory: int | str = _setting(

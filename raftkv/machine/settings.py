@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
@@ -19,12 +20,16 @@ from raftkv.machine.components import control_group
 from raftkv.machine.memory import MemoryState
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import DATABASES_MAX, Keyspace
 
 SETTINGS: Final = b"settings"
 """The name under which this component's state is stored."""
 NOTIFICATIONS: Final = "notify_keyspace_events"
 EVICTION_POLICY: Final = "maxmemory_policy"
+RESERVED: Final = "reserved:"
+"""With a name, the number of a database created on first use. A change gives the lowest number that it may get."""
+NAMED: Final = "database:"
+"""Likewise, once every shard has that database."""
 
 Changes: TypeAlias = dict[str, str | None]
 """New values by name. None returns each node to its own value."""
@@ -51,6 +56,8 @@ class KeyspaceSettings:
         self._memory, self._is_copy = memory, is_copy
         self.table: dict[str, Setting] = {}
         """It is replaced and never edited, so the catalog's content may keep it."""
+        self.databases: dict[str, int] = {}
+        """The numbers of the databases that were created on first use, by name."""
         self.has_changed = False
         self.on_change: Callable[[], None] = lambda: None
 
@@ -74,6 +81,9 @@ class KeyspaceSettings:
                 "this cluster has just become a shard, so shard 0 changes this setting; nothing was done",
                 code="TRYAGAIN",
             )
+        for name, value in changes.items():
+            if name.startswith(RESERVED):
+                changes[name] = self.get(name, "") or _add_database(context.keyspace, value or "")
         changed = {name: Setting(value, self.revision + 1) for name, value in changes.items()}
         self.replace(context.keyspace, self.table | changed)
         return context.index
@@ -83,6 +93,15 @@ class KeyspaceSettings:
         if (policy := table.get(EVICTION_POLICY)) != self.table.get(EVICTION_POLICY):
             self._memory.follow_keyspace_policy(keyspace, policy.value if policy else None)
         self.table, self.has_changed = dict(sorted(table.items())), True
+        self._follow_names(keyspace)
+
+    def _follow_names(self, keyspace: Keyspace) -> None:
+        self.databases = self._numbers(NAMED)
+        keyspace.use.named = {*self._numbers(RESERVED).values()}
+        keyspace.grow(max(keyspace.use.named, default=0) + 1)
+
+    def _numbers(self, prefix: str) -> dict[str, int]:
+        return {name.removeprefix(prefix): int(self.get(name, "0")) for name in self.table if name.startswith(prefix)}
 
     def announce(self) -> None:
         """Call ``on_change``. It may add observers, so this must wait until the entry has been applied."""
@@ -96,9 +115,21 @@ class KeyspaceSettings:
     def packed(self) -> bytes:
         return encode_msgpack(self.table) if self.table else b""
 
-    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         try:
             self.table = msgspec.msgpack.decode(packed, type=dict[str, Setting]) if packed else {}
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvariantError(f"the settings in the snapshot are damaged: {error}") from error
+        self._follow_names(keyspace)
         self.announce()
+
+
+def _add_database(keyspace: Keyspace, lowest: str) -> str:
+    """Return the number for a new name. Only a database that does not exist yet is surely unused on every shard."""
+    number = max(parse_int(lowest.encode()), len(keyspace.databases))
+    if number >= DATABASES_MAX:
+        raise CommandError(
+            f"the cluster has all {DATABASES_MAX} databases; select an existing one, and use key prefixes"
+        )
+    keyspace.grow(number + 1)
+    return str(number)

@@ -209,8 +209,18 @@ class ServerContext:
 
     def resolve_database(self, database: bytes) -> bytes:
         """Translate a database name to its number. Return any other value unchanged."""
-        number = self.node.settings.databases.get(database.decode(errors="replace"))
+        number = database_names(self.node).get(database.decode(errors="replace"))
         return database if number is None else b"%d" % number
+
+
+def database_names(node: Node) -> dict[str, int]:
+    """Return the numbers of the named databases, without the names in the settings that contradict a created one."""
+    own, created = node.settings.databases, node.machine.created_databases
+    if not (own and created):
+        return own or created
+    taken = {*created.values()}
+    kept = {name: number for name, number in own.items() if name not in created and number not in taken}
+    return kept | {name: number for name, number in created.items() if own.get(name, number) == number}
 
 
 def has_database(node: Node, number: int) -> bool:

@@ -40,7 +40,7 @@ _SIZE_UNITS: Final = {
 _HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*\Z", re.IGNORECASE
 )
-_DATABASE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}\Z")
+DATABASE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}\Z")
 _S3_PREFIX: Final = re.compile(r"s3://[\w.-]+(/(?!\.\.?(/|\Z))[^/\x00-\x1f\x7f\ud800-\udfff]+)*\Z", re.ASCII)
 _NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}\Z")
 
@@ -339,7 +339,7 @@ class DatabaseNames:
             if _INTEGER.match(first.strip()):
                 names.count, raw = Integer(self.count_min, self.count_max).read(first.strip()), rest
         for name, number in _pairs(raw, "name=number"):
-            if not _DATABASE_NAME.match(name) or name in names:
+            if not DATABASE_NAME.match(name) or name in names:
                 raise ValueError(
                     f"'{name}' is a duplicate, does not start with a letter, or has characters other than letters, digits, _ and -"
                 )

@@ -21,6 +21,7 @@ from raftkv.errors import AuthError, BusyError, CommandError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import LINEARIZABLE, Client, completed, parse_consistency
 from raftkv.server.commands.common import printable
+from raftkv.server.commands.database_names import is_unknown_name, select_new
 from raftkv.server.commands.modules import module_descriptions
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.context import ServerContext, has_database
@@ -92,6 +93,8 @@ def quit_(context: ServerContext, _argv: Argv) -> Reply:
 def select(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if argv[1].startswith(_BRANCH_PREFIX):
         return _select_branch(context, argv[1].removeprefix(_BRANCH_PREFIX))
+    if is_unknown_name(context.node, argv[1]):
+        return select_new(context, argv[1].decode(errors="replace"))
     index = parse_int(context.resolve_database(argv[1]))
     if not -_INT32_MAX - 1 <= index <= _INT32_MAX:
         raise CommandError(f"value is out of range, value must between {-_INT32_MAX - 1} and {_INT32_MAX}")

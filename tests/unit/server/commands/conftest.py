@@ -187,6 +187,7 @@ class FakeMachine:
         self.shards = SimpleNamespace(number=None, directory_number=None)
         self.index = 0
         self.database_count = len(self.keyspace.databases)
+        self.created_databases: dict[str, int] = {}
 
     def digest(self) -> tuple[str, int]:
         return ("ab" * 16, 99)
