@@ -65,6 +65,8 @@ def _use_of(ctx: Context, number: int) -> str | None:
     database = ctx.keyspace[number]
     if number == ctx.db_index:
         return "it is the selected database, which is to be its parent"
+    if number in ctx.keyspace.use.named:
+        return "it was created for a name"
     for extension in extensions_of(ctx.keyspace):
         if (reason := extension.in_use_reason(number)) is not None:
             return reason

@@ -285,6 +285,10 @@ class StateMachine:
         self.on_alarms()
 
     @property
+    def created_databases(self) -> dict[str, int]:
+        return self.settings.databases
+
+    @property
     def database_count(self) -> int:
         """The number of databases. It never goes down."""
         return len(self.keyspace.databases)

@@ -17,6 +17,8 @@ class DatabaseUse:
         """The databases that have held keys since they were last a branch."""
         self.claims: dict[bytes, list[int]] = {}
         """By node, the databases that its settings name or its clients have selected."""
+        self.named: set[int] = set()
+        """The databases that were created for a name. :mod:`raftkv.machine.settings` replicates them."""
 
     def __contains__(self, number: int) -> bool:
         return number in self.written or any(number in claimed for claimed in self.claims.values())

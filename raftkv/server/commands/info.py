@@ -57,6 +57,7 @@ def _server(node: Node, status: ReplicationStatus) -> Fields:
         "fast_path": fast.FORM,
         "process_id": node.process_usage().pid,
         "run_id": node.run_id,
+        "created_databases": ",".join(f"{name}={number}" for name, number in node.machine.created_databases.items()),
         "tcp_port": host_port(node.client_address(status.node_id) or node.settings.listen)[1],
         "server_time_usec": node.clock.wall_ms() * 1000,
         "uptime_in_seconds": uptime_s,

@@ -28,6 +28,7 @@ from raftkv.protocol.parser import parse_commands
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction, selects_branch
+from raftkv.server.commands.database_names import is_unknown_name
 from raftkv.server.commands.keyspace_settings import is_keyspace_wide
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.commands.topology import is_cluster_node
@@ -78,6 +79,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         _check_deselected(node, client, resolved)
     if client.transaction is not None and ("no_multi" in command.flags or selects_branch(command, argv)):
         raise CommandError("Command not allowed inside a transaction")
+    if client.transaction is not None and command.name == "SELECT" and is_unknown_name(node, argv[1]):
+        raise CommandError("a transaction cannot create a database; select it once before MULTI")
     if client.transaction is not None and is_cluster_wide(node, client, command):
         is_proxied = client.standalone or client.whole_keyspace  # the proxy loads a script before the transaction
         if not (is_proxied and command.full_name == "SCRIPT LOAD"):

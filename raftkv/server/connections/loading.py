@@ -66,6 +66,7 @@ class StartingNode:
         """The lowest version, because the real one is not known yet."""
         self.database_count = settings.database_count
         """That of the settings, for the same reason."""
+        self.created_databases: dict[str, int] = {}
 
     def status(self) -> ReplicationStatus:
         """Return the status of a follower with no known leader."""
@@ -251,6 +252,8 @@ def _selects_unknown(node: StartingNode, command: Command, argv: Argv) -> bool:
     """Return whether a call is a SELECT of a branch or database that only the recovered state can know."""
     if command.name == "SELECT" and len(argv[1]) <= 3 and argv[1].isdigit():
         return node.database_count <= int(argv[1]) < DATABASES_MAX
+    if command.name == "SELECT" and node.settings.create_databases and argv[1][:1].isalpha():
+        return True
     return selects_branch(command, argv)
 
 

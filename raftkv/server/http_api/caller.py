@@ -11,6 +11,7 @@ from raftkv.branches.table import Branches, BranchHeader
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
+from raftkv.server.commands.database_names import database_names
 from raftkv.server.connections import connect_as, identity_of
 from raftkv.server.http_api.connection import LocalConnection, NodeConnection, RemoteConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
@@ -63,6 +64,10 @@ class Caller:
         return self._node.shards.owner(slot) if self.is_sharded else 0
 
     @property
+    def database_names(self) -> dict[str, int]:
+        return database_names(self._node)
+
+    @property
     def database_count(self) -> int:
         """The number of databases that the serving node has."""
         return self._node.machine.database_count
@@ -79,7 +84,7 @@ class Caller:
 
     def is_eventual(self, db: str) -> bool:
         """Return whether a database, given by name or number, is eventual."""
-        return str(self.settings.databases.get(db, db)) in map(str, self.eventual_databases())
+        return str(self.database_names.get(db, db)) in map(str, self.eventual_databases())
 
     def check_member(self, node_id: str) -> None:
         """Raise ProblemError unless there is such a member."""

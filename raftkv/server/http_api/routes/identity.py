@@ -44,7 +44,7 @@ class Identity(Struct):
 @route("GET", "/whoami")
 async def who_am_i(caller: Caller) -> Identity:
     """Describe the user and the node. It works without a leader."""
-    names = {number: name for name, number in caller.settings.databases.items()}
+    names = {number: name for name, number in caller.database_names.items()}
     eventual = caller.eventual_databases()
     branches = {
         one.database: Branch(one.name.decode(errors="backslashreplace"), one.parent) for one in caller.branches()
