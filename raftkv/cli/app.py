@@ -44,10 +44,10 @@ from raftkv.cli.storage.restore import restore
 from raftkv.cli.storage.snapshot import app as snapshot_app
 from raftkv.cli.storage.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
-from raftkv.config.temporary import require_memory_directory, temporary_directory
 from raftkv.errors import ConfigError
 from raftkv.revision import COMMIT
 from raftkv.util.setting_types import YesNo
+from raftkv.util.temporary import require_memory_directory, temporary_directory
 from raftkv.util.text_encoding import BOM_BYTES, encoding_of
 
 if TYPE_CHECKING:

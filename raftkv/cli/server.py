@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from raftkv.cli.lean_imports import lean_imports
 from raftkv.config import OTHER_FLAGS, SETTINGS, load
-from raftkv.config.temporary import require_memory_directory, temporary_directory
 from raftkv.errors import RaftKVError
 from raftkv.util.garbage import without_gc
 from raftkv.util.setting_types import YesNo
@@ -60,6 +59,7 @@ def serve(given: dict[str, Any]) -> int:
     settings = load(None if file is None else Path(file), os.environ, given)
     with lean_imports(), without_gc(freeze=True):
         from raftkv.server import start
+        from raftkv.util.temporary import require_memory_directory, temporary_directory
 
     try:
         with ExitStack() as cleanup:

@@ -12,10 +12,11 @@ from typing import Any, Final
 
 from raftkv.admin.topology import LOOPBACK
 from raftkv.config import SETTINGS, Settings, load_keywords
-from raftkv.config.temporary import TEMPORARY_DEFAULTS, require_memory_directory
+from raftkv.config.temporary import TEMPORARY_DEFAULTS
 from raftkv.errors import ConfigError
 from raftkv.platform.sockets import reserve_ports
 from raftkv.util.setting_types import FilePath, Location
+from raftkv.util.temporary import require_memory_directory
 
 DEFAULTS: Final = {
     **dict.fromkeys(("listen", "peer_listen", "http_listen"), True),

@@ -26,13 +26,13 @@ from typing import Any, Final, NoReturn
 
 from raftkv.admin import probe
 from raftkv.config import Settings, load_keywords
-from raftkv.config.temporary import temporary_directory
 from raftkv.errors import RaftKVError
 from raftkv.local import messages
 from raftkv.platform.processes import die_with
 from raftkv.util import forked
 from raftkv.util.garbage import without_gc
 from raftkv.util.setting_types import split_address
+from raftkv.util.temporary import temporary_directory
 
 with without_gc(freeze=True):
     from raftkv.server import start

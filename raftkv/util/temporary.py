@@ -1,4 +1,4 @@
-"""Temporary files and directories for data that may not fit in memory."""
+"""Temporary files and directories for nodes whose data is discarded, and for data that may not fit in memory."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from raftkv.errors import ConfigError
+from raftkv.platform.files import memory_directory
 
 ON_DISK: Final = "/var/tmp"  # noqa: S108 -- only the parent of names that tempfile chooses
 PREFIX: Final = "raftkv-tier-"
@@ -40,6 +43,21 @@ class LockedDirectory:
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)
         os.close(self.lock)
+
+
+def require_memory_directory() -> str:
+    """Return a directory whose files are kept in memory. Raises ConfigError."""
+    if (directory := memory_directory()) is None:
+        raise ConfigError("in_memory needs /dev/shm, which this system lacks; omit it to use a temporary directory")
+    return directory
+
+
+def temporary_directory(parent: str) -> LockedDirectory:
+    """Create a directory for nodes in ``parent``, and remove those that killed ones have left. Raises ConfigError."""
+    try:
+        return LockedDirectory(parent, "raftkv-temporary-")
+    except OSError as error:
+        raise ConfigError(f"cannot create a directory in {parent}: {error.strerror}; give a data directory") from None
 
 
 def remove_abandoned(parent: str, prefix: str = PREFIX) -> None:

@@ -12,8 +12,8 @@ import pytest
 from chaos.cluster import wait_until
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import LOOPBACK
-from raftkv.config.temporary import require_memory_directory, temporary_directory
 from raftkv.errors import RaftKVError
+from raftkv.util.temporary import require_memory_directory, temporary_directory
 from tests.forks import FORKS
 from tests.ports import free_fixed_layout
 
