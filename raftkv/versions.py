@@ -122,6 +122,8 @@ EVENTUAL_CHUNKED_SNAPSHOTS: Final = since(V11)
 """Eventual databases use file format 5."""
 PLACED_KEYS: Final = since(V11)
 """An operator may place a key prefix or a database on one shard."""
+BALANCING: Final = since(V11)
+"""The shard directory holds the settings of automatic balancing."""
 PORTABLE_ARITHMETIC: Final = since(V11)
 """Scripts give the same results on every processor and with every C library."""
 RUNNING_HASH: Final = since(V11)

@@ -92,7 +92,7 @@ from raftkv.machine.sessions import RENEW, RESULT, SENT, SESSIONS, Sessions
 from raftkv.machine.settings import configure_group
 from raftkv.machine.shards import orders, staged_values
 from raftkv.machine.shards import transaction_orders as two_phase
-from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
+from raftkv.machine.shards.directory import Autopilot, AutopilotPlan, Directory, Shard, ShardMember, Transfer
 from raftkv.machine.shards.placing import PLACEMENT, Adopt
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.transaction_sums import marked
@@ -507,6 +507,13 @@ def placement_entry(*, unshards: bool) -> bytes:
         *map(orders.order_group, (orders.SetDirectory(last), orders.Unshard()) if unshards else ()),
     )
     return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
+
+
+def balancing_entry() -> bytes:
+    """Return an entry of cluster version 11 with a plan of autopilot."""
+    settings = Autopilot(5, 4096, "", True, (AutopilotPlan(STAMP_MS, 3, 2048, ((0, 1),), "to even out load"),))
+    directory = Directory(1, (Shard(0, "c0"), Shard(1, "c1")), (Transfer(7, 9, 1),), autopilot=settings)
+    return header(STAMP_MS, V11) + encode_group(orders.order_group(orders.Enlist(0, directory)))
 
 
 def packed_entry() -> bytes:
@@ -1271,6 +1278,7 @@ def current() -> Iterator[tuple[str, Any]]:
     for subject, name, entry in (
         ("placement", f"orders-{V11}-placement", placement_entry(unshards=False)),
         ("unsharded", f"orders-{V11}-unsharded", placement_entry(unshards=True)),
+        ("balancing", f"orders-{V11}-balancing", balancing_entry()),
         ("packed", f"packed-{V11}", packed_entry()),
         ("delegated", f"packed-{V11}-delegated", delegated_entry()),
     ):

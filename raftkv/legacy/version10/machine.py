@@ -1,5 +1,8 @@
 """Shards, their transactions, undelivered elements and aborted scripts."""
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from raftkv.commands import blocking
 from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
@@ -13,9 +16,11 @@ from raftkv.rules import Rule
 
 @amends(ShardState._apply_order)
 def _apply_order(newer: Rule, state: ShardState, context: Context, order: orders.Order) -> Reply:
-    """A cluster stayed sharded."""
+    """A cluster stayed sharded. The directory had no autopilot, which shard 0 may add if it is upgraded first."""
     if isinstance(order, orders.Unshard):
         raise CommandError("this order about shards cannot be read")
+    if isinstance(order, orders.Enlist | orders.SetDirectory):
+        order = replace(order, directory=replace(order.directory, autopilot=UNSET))
     return newer(state, context, order)
 
 

@@ -51,6 +51,29 @@ class Transfer(Struct, frozen=True):
     target: ShardNumber
 
 
+class AutopilotPlan(Struct, frozen=True):
+    """What a plan of autopilot was to move, and why. ``routes`` has each source with its target."""
+
+    time_ms: Natural
+    slots: Natural
+    bytes: Natural
+    routes: tuple[tuple[ShardNumber, ShardNumber], ...]
+    reason: str
+    cancelled: bool = False
+
+
+class Autopilot(Struct, frozen=True):
+    """The settings of automatic balancing, and its last plans."""
+
+    interval_s: Natural = 30
+    bytes_max: Natural = 64 * 1024 * 1024
+    paused_by: str = ""
+    """The operator's command that balancing must not undo."""
+    owns_plan: bool = False
+    """Whether the directory's newest plan is the last of ``plans``."""
+    plans: tuple[AutopilotPlan, ...] = ()
+
+
 class Directory(Struct, frozen=True):
     """One revision of the directory."""
 
@@ -72,6 +95,13 @@ class Directory(Struct, frozen=True):
     """The final placement rules. This field and the next are not encoded while they are unset."""
     placing: tuple[PlacementRule, ...] | UnsetType = UNSET
     """The rules that shards are adopting: proposed ones, or else the final ones (:mod:`raftkv.server.shards.placer`)."""
+    autopilot: Autopilot | UnsetType = UNSET
+    """It is unset, and not encoded, while automatic balancing is off."""
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether a plan of autopilot is in progress."""
+        return bool(self.plan) and self.autopilot is not UNSET and self.autopilot.owns_plan
 
     @property
     def live_shards(self) -> list[Shard]:
