@@ -64,7 +64,7 @@ class Changes:
                 self._say(f"shard {number} is active and owns {shard['slots']:,} slots")
 
     def remove(self, number: int) -> None:
-        status = self.admin.status()
+        status = self._after_autopilot()
         shard = shard_numbered(status, number)
         done: Json | None
         gives_up = self.force and status["phase"] == "finishing"  # a cancelled plan may be waiting for this shard
@@ -82,14 +82,14 @@ class Changes:
                 self._say("no other shard remains, so the cluster is unsharded again")
 
     def rebalance(self) -> None:
-        status = self.admin.status()
+        status = self._after_autopilot()
         # With FORCE, the cluster lets the running plan move large slots.
         done = self._attach(status) if is_running(status) and not self.force else self._start("REBALANCE")
         if done is not None:
             self._say_slots(done)
 
     def move(self, first: int, last: int, target: int) -> None:
-        status = self.admin.status()
+        status = self._after_autopilot()
         planned = slots_of((item["first"], item["last"]) for item in status["plan"] if item["target"] == target)
         wanted = [{"first": first, "last": last, "target": target}]
         if is_running(status) and _misplaced(status, wanted) <= planned:
@@ -130,8 +130,13 @@ class Changes:
             return
         plan = self.admin.change("CANCEL")
         self._say("the plan is cancelled; slots that have moved stay where they are")
+        self._say_paused(plan)
         if self.wait:
             self._say_slots(self._follow(plan["revision"]))
+
+    def autopilot(self, *words: str | int) -> None:
+        self.admin.change("AUTOPILOT", *words)
+        self._say(next(iter(render.autopilot_lines(self.admin.status())), "autopilot is off"))
 
     def watch(self) -> None:
         status = self.admin.status()
@@ -146,6 +151,15 @@ class Changes:
             print(json.dumps({"plans": self._plans, "status": self.admin.status()}))
 
     # ------------------------------------------------------------------ plans
+    def _after_autopilot(self) -> Json:
+        """Return the status once autopilot has no plan, which must not be mistaken for this command's own."""
+        status = self.admin.status()
+        is_automatic = is_running(status) and (status.get("autopilot") or {}).get("owns_plan")
+        if is_automatic and not (self.force and status["errors"]):  # it may be waiting for a shard that is gone
+            self._say("waiting for autopilot's plan")
+            return self._follow()
+        return status
+
     def _start(self, *words: str | int) -> Json | None:
         """Start a plan. Return the status after it has finished, or None if the command does not wait for that."""
         # A plan with a warning would never finish, or would break something.
@@ -166,6 +180,7 @@ class Changes:
         if self.dry_run:
             self._say("dry run: nothing was changed")
             return None
+        self._say_paused(plan)
         return self._complete(plan)
 
     def _attach(self, status: Json) -> Json | None:
@@ -207,6 +222,10 @@ class Changes:
                 f"the progress cannot be read: {getattr(error, 'message', error)}. {CONTINUES}"
             ) from error
         return status
+
+    def _say_paused(self, plan: Json) -> None:
+        if command := plan.get("autopilot_paused_by"):
+            self._say(render.PAUSED.format(command))
 
     def _say_slots(self, status: Json) -> None:
         owners = (shard for shard in status["shards"] if not is_removed(shard))

@@ -218,5 +218,21 @@ def _cancel(endpoint: Endpoint, **options: Any) -> None:
         changes.cancel()
 
 
-for _command in (_status, _add, _remove, _rebalance, _move, _place, _unplace, _wait, _cancel):
+@_with_options("as_json")
+def _autopilot(
+    endpoint: Endpoint,
+    mode: Annotated[str, typer.Argument(metavar="on|off", help="On also ends a pause.", show_default=False)],
+    interval: Annotated[int | None, typer.Option(min=1, help="Seconds between readings; at first 30.")] = None,
+    max_mib: Annotated[int | None, typer.Option(min=1, help="MiB to move per interval at most; at first 64.")] = None,
+    **options: Any,
+) -> None:
+    """Let the cluster move slots when the shards' memory or load stays uneven. Status shows what moved, and why."""
+    words = [*(("INTERVAL", interval) if interval else ()), *(("MAXBYTES", max_mib << 20) if max_mib else ())]
+    if mode != "on" and (mode != "off" or words):
+        raise typer.BadParameter("expected on, or off without --interval and --max-mib", param_hint="on|off")
+    with _changes(endpoint, **options) as changes:
+        changes.autopilot(mode, *words)
+
+
+for _command in (_status, _add, _remove, _rebalance, _move, _place, _unplace, _wait, _cancel, _autopilot):
     app.command(_command.__name__.removeprefix("_"))(connects(_command, retries=True))

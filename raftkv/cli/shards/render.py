@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Final
 
 from raftkv.admin.shards import Json, is_removed, is_running
@@ -16,6 +17,7 @@ SPANS_ADVICE: Final = (
     "They get slower on the proxy port and in the Python client, and the client port refuses them. To avoid that, first "
     "run raftkv shards place --prefix PREFIX 0, with one --prefix for each prefix of a line."
 )
+PAUSED: Final = "autopilot is paused, so that it does not undo your {}; to resume: raftkv shards autopilot on"
 NOT_SHARDED: Final = "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
 
 
@@ -24,6 +26,7 @@ def status_text(status: Json) -> str:
     notes = [*rule_lines(status), *(removal_advice(shard) for shard in status["shards"] if is_removed(shard))]
     if not status["enabled"]:
         return "\n".join([NOT_SHARDED, *notes])
+    notes += autopilot_lines(status)
     health = assess_shards(status)
     verdict, reasons = health.verdict, health.reasons
     serving = [shard for shard in status["shards"] if not is_removed(shard)]
@@ -47,6 +50,22 @@ def rule_lines(status: Json) -> list[str]:
         names = [*map("prefix '{}'".format, rule["prefixes"]), *map("database {}".format, rule["databases"])]
         lines.append(printable(f"placed on shard {rule['shard']}, in slot {rule['slot']}: {', '.join(names)}"))
     return lines
+
+
+def autopilot_lines(status: Json) -> list[str]:
+    """Describe automatic balancing and its last plans, unless it is off."""
+    if not (state := status.get("autopilot")):
+        return []
+    lines = [f"autopilot moves at most {size(state['bytes_max'])} every {state['interval_s']} s"]
+    lines += [f"  last reading: {state['verdict'] or 'unknown'}"]
+    lines = [PAUSED.format(state["paused_by"])] if state["paused_by"] else lines
+    for plan in reversed(state["plans"]):
+        routes = ", ".join(f"{source} -> {target}" for source, target in plan["routes"])
+        lines.append(
+            f"  {datetime.fromtimestamp(plan['time_ms'] // 1000, UTC):%F %T} UTC: {_count(plan['slots'], 'slot')} "
+            f"({size(plan['bytes'])}), shard {routes}, {plan['reason']}{', cancelled' if plan['cancelled'] else ''}"
+        )
+    return [*map(printable, lines)]
 
 
 def _shard_row(shard: Json) -> list[str]:

@@ -6,7 +6,7 @@ A change is answered once its plan is logged. The cluster then carries the plan 
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from msgspec import to_builtins
 
@@ -22,7 +22,7 @@ from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help, printable
 from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
-from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Place, Rebalance, Remove, Unplace
+from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Place, Rebalance, Remove, SetAutopilot, Unplace
 from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.store.slots import SLOTS
 from raftkv.util.setting_types import Members, is_wildcard, split_address
@@ -30,6 +30,7 @@ from raftkv.util.setting_types import Members, is_wildcard, split_address
 _SINCE: Final = "raftkv 0.1.0"
 _NAME_BYTES_MAX: Final = 256
 _SPANS_MAX: Final = 100
+_AUTOPILOT_OPTIONS: Final = {b"INTERVAL": ("interval_s", 1, 86_400), b"MAXBYTES": ("bytes_max", 1024, 1 << 40)}
 _change_command = partial(
     command,
     flags="admin noscript",
@@ -214,6 +215,24 @@ async def shards_unplace(context: ServerContext, argv: Argv) -> Reply:
 )
 async def shards_cancel(context: ServerContext, _argv: Argv) -> Reply:
     return await _administer(context, Cancel())
+
+
+@_change_command(
+    "RAFT.SHARDS AUTOPILOT",
+    arity=-3,
+    since="raftkv 0.3.0",
+    syntax="<ON [INTERVAL seconds] [MAXBYTES bytes] | OFF>",
+    summary="Turn automatic balancing of the shards' memory and load on or off. It moves at most MAXBYTES per INTERVAL.",
+    complexity="O(1)",
+)
+async def shards_autopilot(context: ServerContext, argv: Argv) -> Reply:
+    mode, names, settings = argv[2].upper(), [name.upper() for name in argv[3::2]], dict[str, Any]()
+    if mode not in ({b"ON"} if names else {b"ON", b"OFF"}) or len(argv) % 2 == 0 or names - _AUTOPILOT_OPTIONS.keys():
+        raise CommandError("syntax error; use ON [INTERVAL seconds] [MAXBYTES bytes], or OFF")
+    for name, word in zip(names, argv[4::2], strict=True):
+        field, low, high = _AUTOPILOT_OPTIONS[name]
+        settings[field] = parse_int(word, f"{name.decode()} must be a number from {low} to {high}", low=low, high=high)
+    return await _administer(context, SetAutopilot(mode == b"ON", **settings))
 
 
 declare_help("RAFT.SHARDS", "raft", _SINCE)

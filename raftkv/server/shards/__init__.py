@@ -7,6 +7,7 @@ view, gossip    the members, leaders and slots of all shards, and how they sprea
 rpc, messages   calls between shards
 identity        checks that this node is in the shard that a caller expects
 administration  checks and plans an operator's changes, with ``planner`` and ``sizes``
+autopilot       starts plans by itself, as ``balancing`` decides from ``sizes`` and ``load``
 coordinator     takes a plan through its stages
 mover           moves slots
 transactions    two-phase commit across slots and shards
@@ -29,6 +30,7 @@ from raftkv.server.shards.messages import (
     Plan,
     Rebalance,
     Remove,
+    SetAutopilot,
     Unplace,
 )
 from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
@@ -75,6 +77,7 @@ __all__ = [
     "Recovery",
     "Remove",
     "Replica",
+    "SetAutopilot",
     "ShardControl",
     "ShardIdentity",
     "ShardService",

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, CommandError, RaftKVError
-from raftkv.machine.shards.directory import SHARDS_MAX, Directory, Shard, Transfer
+from raftkv.machine.shards.directory import SHARDS_MAX, Autopilot, Directory, Shard, Transfer
 from raftkv.machine.shards.orders import Enlist, SetDirectory
 from raftkv.machine.shards.placing import Adopt
 from raftkv.server.shards.coordinator import GIVING_UP, listed_members, with_shard
@@ -36,6 +36,7 @@ from raftkv.server.shards.messages import (
     RangeSizes,
     Rebalance,
     Remove,
+    SetAutopilot,
     Unplace,
 )
 from raftkv.server.shards.mover import check_clocks
@@ -48,16 +49,18 @@ from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
 from raftkv.server.shards.tasks import gather
 from raftkv.store.extensions import check_may_shard
 from raftkv.store.slots import SLOTS
-from raftkv.versions import PLACED_KEYS, SHARDING
+from raftkv.versions import BALANCING, PLACED_KEYS, SHARDING
 
 MEASURE_S: Final = 20.0
 ATTEMPTS: Final = 3
 """How often a change is planned if the directory keeps changing meanwhile."""
 _NOBODY: Final = -1
+_PAUSES_AUTOPILOT: Final[dict[type, str]] = {MoveSlots: "move", Rebalance: "rebalance", Cancel: "cancel"}
+"""The changes that autopilot might undo."""
 
 
 @dataclass(slots=True)
-class _Layout:
+class Layout:
     """The owner and size of each slot."""
 
     owners: list[int] = field(default_factory=lambda: [_NOBODY] * SLOTS)
@@ -124,11 +127,15 @@ class Administration:
         is_first = replica.state.directory_number is None
         before = self._first_directory(now_ms) if is_first else replica.state.directory
         if replica.state.number is None:
-            before = replace(before, placement=replica.machine.keyspace.placement.rules or UNSET)
+            before = replace(before, placement=replica.machine.keyspace.placement.rules or UNSET, autopilot=UNSET)
         after, plan = await self._plan(change, before)
         plan = replace(plan, warnings=(*plan.warnings, *await self._preflight(change, plan)))
         if change.dry_run or after == before:
             return replace(plan, dry_run=change.dry_run)
+        if (settings := after.autopilot) is not UNSET:
+            paused_by = _PAUSES_AUTOPILOT.get(type(change), settings.paused_by)
+            after = replace(after, autopilot=replace(settings, paused_by=paused_by, owns_plan=before.is_automatic))
+            plan = replace(plan, autopilot_paused_by=paused_by)
         after = replace(after, revision=before.revision + 1)
         if not await replica.commit(Enlist(0, after) if is_first else SetDirectory(after)):
             return None
@@ -162,17 +169,19 @@ class Administration:
                 return await self._add(change, directory)
             case Remove():
                 return await self._remove(change, directory)
-            case Rebalance() if directory.plan and change.force and not directory.cancelled:
+            case Rebalance() if directory.plan and change.force and not (directory.cancelled or directory.is_automatic):
                 return replace(directory, force=True), unchanged
             case Rebalance():
                 _require_idle(directory)
-                return _balanced(directory, await self._measure(directory), change)
+                return _balanced(directory, await self.measure(directory), change)
             case MoveSlots():
                 return await self._move(change, directory)
             case Place() | Unplace():
                 return await self._place(change, directory)
             case Cancel():
-                return _cancelled(directory), unchanged
+                return cancelled(directory), unchanged
+            case SetAutopilot():
+                return await self._set_autopilot(change, directory), unchanged
             case PinLeader():
                 shard = _listed(directory, change.number)
                 return with_shard(directory, replace(shard, pinned_leader=change.node_id)), unchanged
@@ -200,7 +209,7 @@ class Administration:
         if directory.placement:
             _check_may_place(name, candidate.cluster_version)
         check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
-        layout = await self._measure(directory)
+        layout = await self.measure(directory)
         added = Shard(number, change.cluster_id, listed_members(candidate.members), "joining")
         after, plan = _balanced(replace(directory, shards=(*directory.shards, added)), layout, change, number)
         if candidate.cluster_version < (version := self._replica.machine.cluster_version):
@@ -219,10 +228,10 @@ class Administration:
             retired = with_shard(directory, replace(shard, state="retired"))
             if directory.cancelled:
                 await self._require_no_move_to(shard.number, retired)
-            if _NOBODY not in (await self._measure(retired, whole=False)).owners:
+            if _NOBODY not in (await self.measure(retired, whole=False)).owners:
                 return retired, Plan(directory.revision, shard.number)
         _require_idle(directory)
-        layout = await self._measure(directory)
+        layout = await self.measure(directory)
         return _balanced(with_shard(directory, replace(shard, state="draining")), layout, change, shard.number)
 
     async def _move(self, change: MoveSlots, directory: Directory) -> tuple[Directory, Plan]:
@@ -232,10 +241,10 @@ class Administration:
         _require_idle(directory)
         if target.state != "active":
             raise CommandError(f"shard {target.number} is {target.state} and cannot receive slots")
-        layout = await self._measure(directory)
+        layout = await self.measure(directory)
         planned = list(layout.owners)
         planned[change.first : change.last + 1] = [target.number] * (change.last + 1 - change.first)
-        return _with_plan(directory, layout, planned, change, None)
+        return with_plan(directory, layout, planned, change, None)
 
     async def _place(self, change: Place | Unplace, directory: Directory) -> tuple[Directory, Plan]:
         if isinstance(change, Place) and (rule := rule_named(directory.placement or (), change)) is not None:
@@ -243,8 +252,18 @@ class Administration:
         _require_idle(directory)
         for number in (shard.number for shard in directory.live_shards):
             _check_may_place(f"shard {number}", (await self._gossip.describe(number)).report.status.cluster_version)
-        rules = await self._placer.plan(change, (await self._measure(directory)).owners)
+        rules = await self._placer.plan(change, (await self.measure(directory)).owners)
         return replace(directory, placing=rules), Plan(directory.revision)
+
+    async def _set_autopilot(self, change: SetAutopilot, directory: Directory) -> Directory:
+        if not change.enabled:
+            return replace(cancelled(directory) if directory.is_automatic else directory, autopilot=UNSET)
+        await self._replica.version_barrier(BALANCING.start)
+        if self._replica.machine.cluster_version not in BALANCING:
+            raise CommandError(f"balancing needs cluster version {BALANCING.start}; upgrade and start all nodes")
+        old = directory.autopilot or Autopilot()
+        interval_s, bytes_max = change.interval_s or old.interval_s, change.bytes_max or old.bytes_max
+        return replace(directory, autopilot=replace(old, interval_s=interval_s, bytes_max=bytes_max, paused_by=""))
 
     async def _place_unsharded(self, change: Place | Unplace) -> Plan:
         """Log the rules at once, since this group owns all keys."""
@@ -270,9 +289,9 @@ class Administration:
             if report.revision < directory.revision or (move and (move.target, move.phase) == (target, "frozen")):
                 raise BusyError(f"shard {shard.number} has not stopped moving slots yet; nothing was done, try again")
 
-    async def _measure(self, directory: Directory, *, whole: bool = True) -> _Layout:
+    async def measure(self, directory: Directory, *, whole: bool = True) -> Layout:
         """Ask every shard for its slots. With ``whole``, raise an error unless each slot has an owner."""
-        layout, call_later = _Layout(), self._replica.call_later
+        layout, call_later = Layout(), self._replica.call_later
         if self._replica.state.number is None:
             layout.add(0, await measure(self._replica))
             return layout
@@ -318,6 +337,8 @@ def _require_idle(directory: Directory) -> None:
         )
     if directory.placing is not UNSET:
         raise CommandError("the placement rules are changing; wait for that, or stop it with RAFT.SHARDS CANCEL")
+    if directory.is_automatic:
+        raise BusyError("autopilot is moving slots; nothing was done. Try again, or stop it with RAFT.SHARDS CANCEL")
     if directory.is_busy:
         raise CommandError("a rebalance is in progress; wait for it, or stop it with RAFT.SHARDS CANCEL")
 
@@ -357,17 +378,15 @@ def _check_candidate(name: str, candidate: Candidate, directory: Directory) -> N
             )
 
 
-def _balanced(
-    directory: Directory, layout: _Layout, change: Change, shard: int | None = None
-) -> tuple[Directory, Plan]:
+def _balanced(directory: Directory, layout: Layout, change: Change, shard: int | None = None) -> tuple[Directory, Plan]:
     receivers = [item.number for item in directory.shards if item.state in ("joining", "active")]
     fixed = {rule.slot for rule in directory.placement or ()}.union(() if change.force else layout.large_slots())
     planned = balance(layout.owners, layout.sizes, receivers, fixed)
-    return _with_plan(directory, layout, planned, change, shard)
+    return with_plan(directory, layout, planned, change, shard)
 
 
-def _with_plan(
-    directory: Directory, layout: _Layout, planned: list[int], change: Change, shard: int | None
+def with_plan(
+    directory: Directory, layout: Layout, planned: list[int], change: Change, shard: int | None
 ) -> tuple[Directory, Plan]:
     transfers = layout.transfers(planned)
     blocked = [] if change.force else [slot for slot in layout.large_slots() if planned[slot] != layout.owners[slot]]
@@ -379,12 +398,15 @@ def _with_plan(
     return directory, Plan(directory.revision, shard, transfers, slots, keys, size, warnings)
 
 
-def _cancelled(directory: Directory) -> Directory:
+def cancelled(directory: Directory) -> Directory:
     """Stop the plan, and give up on a shard that has not joined. The coordinator waits for the open moves."""
     if directory.placing is not UNSET:
         return replace(directory, placing=directory.placement or ())
     if not directory.is_busy:
         raise CommandError("no rebalance is in progress")
+    if directory.is_automatic and (settings := directory.autopilot) is not UNSET:
+        plans = (*settings.plans[:-1], replace(settings.plans[-1], cancelled=True))
+        directory = replace(directory, autopilot=replace(settings, plans=plans))
     if directory.running or directory.cancelled:
         return replace(directory, running=False, cancelled=True)
     # No move has begun, so nothing needs to be confirmed by shards that may be down.

@@ -12,8 +12,10 @@ from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.health import Health
 from raftkv.server.shards.administration import MEASURE_S, Administration, check_version
+from raftkv.server.shards.autopilot import Balancer
 from raftkv.server.shards.coordinator import Coordinator
 from raftkv.server.shards.gossip import Gossip
+from raftkv.server.shards.load import LoadMeter
 from raftkv.server.shards.messages import (
     CHANGE,
     DESCRIBE,
@@ -85,6 +87,8 @@ class ShardControl:
         self.coordinator = Coordinator(replica, view, rpc, self.participant.queue)
         self.placer = Placer(replica, view, rpc, self.gossip, self.participant.queue)
         self.administration = Administration(replica, rpc, self.gossip, self.placer)
+        self.load = LoadMeter(replica, rpc, self.mover)
+        self.balancer = Balancer(replica, view, rpc, self.administration)
         self.spreader = LeaderSpreader(replica, view, rpc)
         self.health: Callable[[], Health] = Health
         """Returns the health of this node's Raft group."""
@@ -120,6 +124,7 @@ class ShardControl:
         if status.is_leader:
             loops += [self.gossip.log_updates, self.mover.run, self.gossip.report, self.loss_check.run]
             loops += [self.coordinator.run, self.spreader.run, self.placer.run] if number == 0 else []
+            loops += [self.balancer.run] if number == 0 and self._replica.state.directory.autopilot else []
         for loop in loops:
             if loop not in self._tasks or not self._tasks[loop].running:
                 self._tasks[loop] = Task(self._replica.call_later, loop())
@@ -210,6 +215,7 @@ class ShardControl:
             health.verdict,
             health.reasons,
             is_sharded=state.number is not None,
+            autopilot=self.balancer.verdict,
         )
 
 

@@ -93,6 +93,8 @@ class Description(Struct, frozen=True):
     reasons: list[str] = []
     is_sharded: bool = True
     """False for shard 0 of a cluster that is unsharded again."""
+    autopilot: str = ""
+    """On shard 0, what autopilot's last reading led to."""
 
 
 class Cursor(Struct, frozen=True, array_like=True):
@@ -164,6 +166,18 @@ class RangeSizes(Struct, frozen=True, array_like=True):
     bytes: list[int]
 
 
+class Load(Struct, frozen=True):
+    """A node's key accesses by slot in the last ``seconds``. ``counts`` is None if it takes no samples."""
+
+    seconds: float
+    counts: dict[Slot, int] | None
+    samples: int
+    is_held: bool
+    """Whether a backup keeps it from moving slots."""
+
+
+LOAD: Final = Method[float, Load]("load", float, Load)
+"""Also asks the node to go on counting for so many seconds."""
 INSPECT: Final = Method[None, Candidate]("inspect", None, Candidate, leader_only=True)
 MEASURE: Final = Method[None, list[RangeSizes]]("measure", None, list[RangeSizes], leader_only=True)
 MEMORY: Final = Method[None, Memory]("memory", None, Memory, leader_only=True)
@@ -237,6 +251,14 @@ class PinLeader(_Change, frozen=True):
     node_id: str
 
 
+class SetAutopilot(_Change, frozen=True):
+    """Turns automatic balancing on or off. A setting of 0 keeps its value."""
+
+    enabled: bool
+    interval_s: int = 0
+    bytes_max: int = 0
+
+
 class PlannedTransfer(Struct, frozen=True):
     """A range of slots that will move, and its present size."""
 
@@ -260,7 +282,8 @@ class Plan(Struct, frozen=True):
     bytes: int = 0
     warnings: tuple[str, ...] = ()
     dry_run: bool = False
+    autopilot_paused_by: str = ""
 
 
-Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Place | Unplace | Cancel | PinLeader
+Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Place | Unplace | Cancel | PinLeader | SetAutopilot
 CHANGE: Final = Method[Change, Plan]("change", Change, Plan, leader_only=True, repeatable=False)

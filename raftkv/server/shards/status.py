@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Container
 from typing import Any, TypeAlias
 
-from msgspec import UNSET
+from msgspec import UNSET, to_builtins
 from msgspec.structs import asdict, replace
 
 from raftkv.consensus.zones import zone_warning
@@ -38,7 +38,7 @@ async def cluster_status(
         answers.update(zip(numbers, await gather(replica.call_later, map(gossip.describe, numbers)), strict=True))
     directory, ranges = view.directory, view.ranges()
     if replica.state.number is None:  # rules then change without the directory
-        directory = replace(directory, placement=replica.machine.keyspace.placement.rules)
+        directory = replace(directory, placement=replica.machine.keyspace.placement.rules, autopilot=UNSET)
     reports = [answer.report for answer in answers.values() if isinstance(answer, Description)]
     shards = [
         _shard(shard, ranges, answers.get(shard.number), unreachable)
@@ -50,6 +50,8 @@ async def cluster_status(
     status, head = _status(directory, shards, ranges, reports, errors), answers.get(0)
     if not isinstance(head, Description):
         return status | {"enabled": replica.state.number is not None}
+    if status["autopilot"]:
+        status["autopilot"]["verdict"] = head.autopilot
     version = head.report.status.cluster_version  # 0 for earlier releases
     if head.is_sharded and len(directory.live_shards) == 1 and version and can_unshard(version):
         return status | {"phase": "finishing"}
@@ -75,6 +77,7 @@ def _status(
         "revision": directory.revision,
         "phase": _phase(directory, reports),
         "force": directory.force,
+        "autopilot": to_builtins(directory.autopilot) | {"verdict": ""} if directory.autopilot else None,
         "shards": [shard | {"pinned_leader": pinned.get(shard["number"], "")} for shard in shards],
         "placed": [
             {

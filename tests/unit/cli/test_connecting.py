@@ -28,6 +28,7 @@ ARGUMENTS = {
     "import": "in.rdb",
     "rollback": "--to-index 1 --prefix k",
     "shards add": "{address}",
+    "shards autopilot": "on",
     "shards move": "0 1",
     "shards place": "--prefix app: 0",
     "shards remove": "1",
