@@ -11,7 +11,7 @@ samples. A batch of commands that contains no sample costs only a subtraction fr
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from math import log, log1p
 from random import Random
 from typing import Final
@@ -26,6 +26,7 @@ from raftkv.machine.nested_groups import as_sent
 from raftkv.server.analytics.histories import Histories
 from raftkv.server.analytics.slot_spans import SlotSpans
 from raftkv.server.analytics.windows import Windows
+from raftkv.util.callbacks import ignore
 
 CREDIT_PER_S: Final = 100
 """The refill rate. Recording one key costs one credit."""
@@ -56,6 +57,8 @@ class Sampler:
         may subtract its size here instead of offering the batch.
         """
         self.spans = SlotSpans(now)
+        self.on_key: Callable[[int, bytes, int], None] = ignore
+        """Called with the database, the key and the weight of each sample."""
         self.reset()
 
     def reset(self) -> None:
@@ -144,6 +147,7 @@ class Sampler:
             self._coarsen(weight)
             self._credit -= len(keys) - 1
         for key in keys:
+            self.on_key(database, key, weight)
             db_key = database, short_name(key)
             self.windows.open.add_sample(db_key, weight, command.write)
             self.histories.add_sample(db_key, weight, command.write, self.now)

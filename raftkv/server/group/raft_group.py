@@ -194,6 +194,8 @@ class RaftGroup(Component):
         self.link_reports = LinkReports(raft, clock.monotonic)
         self.move_hold = MoveHold(clock.monotonic)
         self.shards.control.mover.may_start_move = self.move_hold.allows_moves
+        process.account.sampler.on_key = self.shards.control.load.record
+        self.shards.control.load.is_sampling = lambda: process.account.sampler.enabled
         self.shards.control.participant.has_maxmemory = lambda: self.memory.limit > 0
         self.eventual = EventualLoader(
             settings, directory.path, machine, process, self._make_eventual, eventual, self.events.eventual_opened.emit
