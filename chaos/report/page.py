@@ -161,7 +161,7 @@ def _fault_table(results: Results) -> Element:
 def _moves(results: Results) -> Element:
     def during(begin: float, end: float) -> str:
         faults = (fault for fault in results.faults if fault.begin < end and begin < (fault.undone or math.inf))
-        return ", ".join(fault.name for fault in faults if fault.name != "rebalance")
+        return ", ".join(fault.name for fault in faults if fault.name not in {"rebalance", "balance"})
 
     rows: list[list[Node]] = [
         [

@@ -64,8 +64,9 @@ def nemesis(
 def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nodes: int = 3) -> list[Nemesis]:
     """Resolve a list such as ``partition,kill-leader``, ``all`` or ``none``. Raise ConfigError for an unknown name.
 
-    ``all`` excludes the nemeses that need another version of raftkv. Those for sharded clusters need ``sharded``,
-    and those for the disk tier need ``tier``. Some need a minimum number of ``nodes``.
+    ``all`` excludes the nemeses that need another version of raftkv, and ``balance``, which replaces ``rebalance``.
+    Those for sharded clusters need ``sharded``, and those for the disk tier need ``tier``. Some need a minimum
+    number of ``nodes``.
     """
     found: dict[str, Nemesis] = {}
     for name in filter(None, names.split(",")):
@@ -76,7 +77,7 @@ def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nod
             for nemesis in NEMESES.values()
             if nemesis.name == name
             or nemesis.name.startswith(name + "-")
-            or (name == "all" and nemesis.needs not in {"versions", "upgrade"})
+            or (name == "all" and nemesis.needs not in {"versions", "upgrade"} and nemesis.name != "balance")
         }
         if not some:
             raise ConfigError(f"unknown nemesis {name!r}; valid nemeses: {', '.join(NEMESES)}")
@@ -486,6 +487,16 @@ def _snapshots(target: Target, _rng: Random) -> Iterator[str]:
 )
 def _rebalance(_target: Target, _rng: Random) -> Iterator[str]:
     """:mod:`chaos.run.rebalancer` moves slots all the time. This turn measures their effect without another fault."""
+    yield "without another fault"
+
+
+@nemesis(
+    "balance",
+    "makes the shards uneven and lets autopilot even them out, during the other faults; needs --shards",
+    "shards",
+    sharded=True,
+)
+def _balance(_target: Target, _rng: Random) -> Iterator[str]:
     yield "without another fault"
 
 

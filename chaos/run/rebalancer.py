@@ -1,7 +1,7 @@
 """The ``rebalance`` nemesis: keeps slots moving for a whole run, so that the other faults strike in mid-migration.
 
 It adds the last shard, then mostly moves the slots of keys that the clients are using. With three shards or more, it
-removes one near the end.
+removes one near the end. The ``balance`` nemesis leaves most plans to autopilot instead.
 """
 
 from __future__ import annotations
@@ -71,6 +71,10 @@ class Rebalancer:
             self._stopped.set()
             thread.join()
 
+    def has_moved(self) -> bool:
+        """Return whether a plan of the kind under test has finished."""
+        return bool(self.moves)
+
     def observe(self, status: Json) -> None:
         """Record the slots that have changed their owner since the last call. No plan may be running."""
         owners = {slot: shard["number"] for shard in status["shards"] for slot in slots_of(shard["ranges"])}
@@ -117,3 +121,34 @@ class Rebalancer:
         slot, width = slot_of(rng.choice(FINAL_READS[model].keys(key))), rng.choice(WIDTHS)
         target = rng.choice([number for number in active if number != self._owners.get(slot)] or active)
         return "MOVE", max(0, slot - width), min(SLOTS - 1, slot + width), target
+
+
+class Unbalancer(Rebalancer):
+    """Gathers all slots on one shard and turns autopilot on, and does so again whenever that has settled."""
+
+    def has_moved(self) -> bool:
+        return any(move.plan == "autopilot" for move in self.moves)
+
+    def stop_autopilot(self) -> None:
+        """Keep the slots in place for the final checks."""
+        with closing(ShardAdmin(Endpoint(*self._cluster[0].members[0].client, timeout_s=REQUEST_S))) as admin:
+            admin.change("AUTOPILOT", "OFF")
+
+    def _step(self, admin: ShardAdmin, remove_at: float) -> None:
+        status = admin.status()
+        if is_running(status):
+            return
+        if len(status["shards"]) < len(self._cluster.shards):
+            super()._step(admin, remove_at)
+            return
+        self.observe(status)
+        state, self._began = status["autopilot"], self._recorder.now()
+        is_on = state and not state["paused_by"]
+        is_gathered = any(shard["slots"] == SLOTS for shard in status["shards"])
+        self.obstacle = state["verdict"] if is_on else ""
+        self._plan = "autopilot"
+        if is_gathered and not is_on:
+            admin.change("AUTOPILOT", "ON", "INTERVAL", 1)
+        elif not is_gathered and (not is_on or self.obstacle.startswith(("even", "uneven, but"))):
+            self._plan = "move"
+            admin.change("MOVE", 0, SLOTS - 1, self._rng.randrange(len(status["shards"])))

@@ -13,7 +13,7 @@ from chaos.cluster import wait_until
 from chaos.history import Operation
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
-from chaos.run.rebalancer import Move, Rebalancer
+from chaos.run.rebalancer import Move, Rebalancer, Unbalancer
 from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, is_inconclusive, named_check
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
@@ -34,7 +34,8 @@ class ShardedRun(Run):
         self.load.addresses, self.load.proxies = target.seeds, target.proxies
         self.load.ballast *= len(target.shards)
         rng = Random(plan.seed + 1)  # noqa: S311 -- reproducible, no secret
-        self._rebalancer = Rebalancer(target.cluster, self.load.recorder, rng)
+        kind = Unbalancer if any(nemesis.name == "balance" for nemesis in plan.nemeses) else Rebalancer
+        self._rebalancer = kind(target.cluster, self.load.recorder, rng)
         self._rebalances = any(nemesis.needs == "shards" for nemesis in plan.nemeses)
         self._misplaced: list[str] = []
         self._unchecked: list[str] = []
@@ -67,9 +68,11 @@ class ShardedRun(Run):
         with self._rebalancer.running(until):
             super()._inject_faults(until, observer)
             # However short the run, one plan must finish while the clients are still writing.
-            finished = partial(wait_until, lambda: self._rebalancer.moves, "a plan is finished", CONVERGED_WITHIN_S)
+            finished = partial(wait_until, self._rebalancer.has_moved, "a plan is finished", CONVERGED_WITHIN_S)
             if not (self.failures or self.inconclusive) and self._attempt("move any slot", finished):
                 self._await_writes()
+        if isinstance(self._rebalancer, Unbalancer):
+            self._attempt("turn autopilot off", self._rebalancer.stop_autopilot)
         self.load.unexpected_errors.extend(self._rebalancer.errors)
 
     def _final_reads(self) -> None:

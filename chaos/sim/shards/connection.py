@@ -190,6 +190,8 @@ class Connection:
         """Submit a request. If the shard refuses its slot, redirect the client or submit the request again."""
         redirector = self.node.redirector
         deadline = redirector.deadline()
+        for key in (key for argv in commands for key in argv[1:2]):  # stands in for the sampler
+            self.node.control.load.record(self.database, key, 1)
 
         def done(result: Any, error: RaftKVError | None) -> bool:
             encoded = result[0] if error is None and isinstance(result, tuple) else encode(error or result, 2)

@@ -32,6 +32,7 @@ SHARDED_RUNS = (
     "wipe,power",
     "old-disks",
     "transfer,snapshots",
+    "balance,kill-leader",
     "tier-flip",
     "upgrade",
     "rolling-upgrade,kill-leader,partition-leader",

@@ -214,6 +214,7 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
         "upgrade",
         "rolling-upgrade",
         "rebalance",
+        "balance",
         "partition-shard",
         "kill-all-shards",
         "pause-all-shards",
@@ -221,7 +222,7 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
         "tier-flip",
     }
     everything = select_nemeses("all,upgrade,rolling-upgrade", sharded=True, tier=True)
-    assert {nemesis.name for nemesis in everything} == NEMESES.keys() - {"old-disks-any"}
+    assert {nemesis.name for nemesis in everything} == NEMESES.keys() - {"old-disks-any", "balance"}
     with pytest.raises(ConfigError, match="leave out --shards"):
         select_nemeses("old-disks-any", sharded=True)
     assert [workload.name for workload in select_workloads("queue,append")] == ["queue", "append"]
