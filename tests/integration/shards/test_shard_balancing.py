@@ -59,7 +59,8 @@ def test_80_percent_on_one_shard_comes_within_20_percent_of_even(make_sharded, s
                 ]
                 assert set(pipeline(direct, commands)) == {1}
         assert not is_even()
-        assert "64.0 MiB every 1 s" in shards(cluster, "autopilot", "on", "--interval", 1).stdout
+        interval = 1 if skewed == "both" else 5  # telling hot slots from cold ones takes more samples
+        assert f"64.0 MiB every {interval} s" in shards(cluster, "autopilot", "on", "--interval", interval).stdout
         wait_until(is_even, "the shards are even", 180)
         for words in ("MAYBE",), ("OFF", "INTERVAL", 1), ("ON", "INTERVAL"), ("ON", "INTERVAL", 0), ("ON", "X", 1):
             assert "INTERVAL" in client.call("RAFT.SHARDS", "AUTOPILOT", *words)
@@ -67,5 +68,5 @@ def test_80_percent_on_one_shard_comes_within_20_percent_of_even(make_sharded, s
     print(text, "memory", shares(status, memory), "load", shares(status, load), "writes", written.total())
     assert "to even out" in text
     assert "load 0: 0%, 1: 0%, 2: 0%" not in status["autopilot"]["plans"][0]["reason"]
-    assert "autopilot is paused" in shards(cluster, "move", slot_of(KEYS[0]), (cluster.owner(KEYS[0]) + 1) % 3).stdout
+    assert "autopilot is paused" in shards(cluster, "move", "0-16383", 0, "--no-wait").stdout
     assert "autopilot is off" in shards(cluster, "autopilot", "off").stdout

@@ -1,6 +1,7 @@
 """Properties of autopilot's decisions, on a scaled-down slot map."""
 
 from collections import Counter, deque
+from itertools import pairwise
 from math import inf
 from random import Random
 
@@ -37,6 +38,9 @@ class Model:
     def deviations(self, amounts):
         return [abs(total * self.shards / sum(amounts) - 1) if any(amounts) else 0 for total in self.totals(amounts)]
 
+    def cost(self, memory, load):
+        return sum(item**2 for item in self.deviations(memory) + self.deviations(load))
+
     def skewed(self, shard, share=0.8):
         parts = (1 - share) / (self.shards - 1), share
         return [TOTAL * parts[owner == shard] * self.shards / SLOTS for owner in self.owners]
@@ -55,10 +59,10 @@ class Model:
         for _ in range(READINGS - 1):
             assert not self.step(memory, load)
         for plans in range(100):
-            cost = sum(item**2 for item in self.deviations(memory) + self.deviations(load))
+            cost = self.cost(memory, load)
             if not (moves := self.step(memory, load)):
                 return plans
-            assert sum(item**2 for item in self.deviations(memory) + self.deviations(load)) < cost
+            assert self.cost(memory, load) < cost
             assert sum(memory[slot] for slot in moves) <= self.bytes_max + 1
             assert moves.keys().isdisjoint(self.immovable)
             assert all(self.totals(memory)[target] <= self.capacity + 1 for target in {*moves.values()})
@@ -95,11 +99,13 @@ def test_any_steady_workload_settles_within_the_limits(rng):
 
 
 @for_all(RANDOM, examples=2, soak=100)
-def test_sampling_errors_do_not_keep_slots_moving(rng):
+def test_sampling_errors_do_not_make_slots_flap(rng):
+    """Going back to an earlier layout would raise the true cost. A single plan may do so by chance."""
     model = Model()
     memory, load = lumpy(rng, model), lumpy(rng, model)
-    plans = [bool(model.step(memory, sampled(rng, load), 3000)) for _ in range(50)]
-    assert sum(plans[30:]) <= 2
+    costs = [model.cost(memory, load)]
+    costs += [model.cost(memory, load) for _ in range(50) if model.step(memory, sampled(rng, load), 3000)]
+    assert sum(after >= before for before, after in pairwise(costs)) <= 1
 
 
 def test_one_hot_key_stays_and_two_are_separated():
