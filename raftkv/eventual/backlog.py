@@ -64,6 +64,11 @@ class ReplicationBacklog:
         """
         return 2 * self._bytes > self.bytes_max
 
+    @property
+    def room(self) -> int:
+        """How many operations of the present average size fit in the memory limit."""
+        return self.bytes_max * (len(self.records) or 1) // (self._bytes or OPERATION_OVERHEAD_BYTES)
+
     def since(self, number: int) -> Iterator[EncodedOperation]:
         """Iterate over the operations from position ``number`` on. Do not add operations while iterating."""
         left = self.head - number

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftkv.eventual.backpressure import Credit
 from raftkv.eventual.chunks import StripeTransfer
 from raftkv.eventual.timestamps import Timestamp, VersionVector, join_vector
 
@@ -76,6 +77,7 @@ class Peer:
     """The backlog position that the peer has acknowledged."""
     ack_requested: bool = False
     """Whether a client is waiting for the peer's acknowledgement."""
+    credit: Credit = field(default_factory=Credit)
     received: int = 0
     ack_sent: int = 0
     """The last message number that this node has acknowledged to the peer."""
@@ -123,3 +125,4 @@ class Counters:
         self.drained = 0
         self.repaired = 0
         self.ahead = 0
+        self.throttled_s = 0.0

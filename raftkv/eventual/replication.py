@@ -20,6 +20,7 @@ import msgspec
 
 from raftkv.errors import ProtocolError
 from raftkv.eventual.backlog import ReplicationBacklog
+from raftkv.eventual.backpressure import WAIT_S
 from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, Chunk, StripeTransfer
 from raftkv.eventual.merging import StripeMerge, stage
 from raftkv.eventual.messages import DigestProbe, Message, decode_message
@@ -107,6 +108,9 @@ class EventualReplicator:
         self._credit = 0
         self._written: int | None = None
         """The number of local operations since the last expiry step, or None if that step left no keys due."""
+        self._waiting_since: float | None = None
+        self._asked_at = 0
+        """The backlog's head when :meth:`must_wait` last asked for acknowledgements."""
 
     # ------------------------------------------------------------ local changes
     def publish(self, records: list[EncodedOperation]) -> None:
@@ -119,6 +123,26 @@ class EventualReplicator:
             self._written += len(records)
         self.backlog.add(records)
         self._journal([raw for _, _, raw in records])
+        for peer in self.peers.values():
+            peer.credit.operations -= len(records)
+
+    def must_wait(self, now: float) -> bool:
+        """Return whether clients' writes must wait for a slower peer. If so, ask again after the next :meth:`step`."""
+        head, limit = self.backlog.head, min(self.limits.drain_threshold, self.backlog.room // BACKLOG_FACTOR)
+        is_spent = False
+        for peer in self.peers.values():
+            if peer.known is None or peer.full_sync or not peer.acked_position:
+                peer.credit.operations = 0.0  # it acknowledges no position yet
+                continue
+            peer.ack_requested |= 2 * (head - peer.acked_position) > limit and head > self._asked_at
+            is_spent |= peer.credit.is_spent(peer.acked_position, head, limit, len(self.peers), now)
+        self._asked_at, since = head, now if self._waiting_since is None else self._waiting_since
+        if is_spent and now - since < WAIT_S:
+            self._waiting_since = since
+            return True
+        self._waiting_since = None
+        self.counters.throttled_s += now - since
+        return False
 
     def set_members(self, members: Iterable[str], now: float) -> None:
         """Set the names of the peers, and drop the state of any peer that has left."""
@@ -170,6 +194,7 @@ class EventualReplicator:
         peer = self.peers.get(name)
         if peer is None or not peer.up:
             return
+        peer.credit.heard_s = now
         if self._applying:
             self._inbox.append((name, peer, message))
         else:

@@ -124,6 +124,9 @@ class EventualDatabases:
         self._rng = Random()  # noqa: S311 -- for SPOP and the like: each node draws its own and replicates the result
         self._records: list[bytes] = []
         self._requests: list[_Queued] = []
+        self._throttled: list[_Queued] = []
+        """Writes that wait for a slower peer. Reads may pass them, because no client has both in flight."""
+        self._is_closing = False
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._pending_replies: deque[tuple[int, Callable[[RaftKVError | None], None]]] = deque()
         """Reply callbacks, each with the log index that must be durable before it runs."""
@@ -236,6 +239,7 @@ class EventualDatabases:
         for handle in (self._replication_timer, self._gc_handle):
             if handle is not None:
                 handle.cancel()
+        self._is_closing = True
         self._process_requests()
         self._storage.log.close()
         self._on_durable()
@@ -244,7 +248,7 @@ class EventualDatabases:
         """Do the periodic work: eviction, garbage collection, replication and snapshots."""
         self._propose_modes(now)
         self._fence.step(now)
-        if self._requests:
+        if self._requests or self._throttled:
             self._schedule()
         if self._deferred:
             self._expire_deferred(now)
@@ -385,6 +389,14 @@ class EventualDatabases:
         self._evictor.before_commands()
         refusal = self._fence.refusal()
         arrived, self._requests = self._requests, []
+        if self._throttled or any(writes for _, writes, _ in arrived):
+            if self.replicator.must_wait(started) and refusal is None and not self._is_closing:
+                if not self._throttled:
+                    self._replicate_soon()  # it asks for acknowledgements
+                self._throttled += [one for one in arrived if one[1]]
+                arrived = [one for one in arrived if not one[1]]
+            else:
+                arrived, self._throttled = self._throttled + arrived, []
         for (_, writes, alone), found in groupby(arrived, key=_batch_key):
             requests, _, checks = zip(*found, strict=True)
             if not writes:
@@ -572,6 +584,8 @@ class EventualDatabases:
     def _on_replication_timer(self) -> None:
         self._replication_timer = None
         self._replicate()
+        if self._throttled:
+            self._schedule()
 
     def _send(self, peer: str, data: bytes) -> bool:
         return self._raft.send_application(peer, EVENTUAL_MARK + data)
@@ -592,6 +606,9 @@ class EventualDatabases:
             )
         except Exception as error:  # noqa: BLE001 -- the replicator has logged what it applied, and requests the rest again
             internal_errors.report("eventual", error, peer=peer)
+        self._replicate_soon()
+
+    def _replicate_soon(self) -> None:
         if self._replication_timer is None:
             self._replication_timer = self._loop.call_soon(self._on_replication_timer)
 
