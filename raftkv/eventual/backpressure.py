@@ -13,7 +13,7 @@ from typing import Final
 SILENT_S: Final = 0.5
 """A peer that has sent nothing for this long, not even a heartbeat, is paused, dead or cut off."""
 STALLED_S: Final = 2.0
-"""A peer that has acknowledged nothing for this long may not be receiving."""
+"""A peer that has acknowledged nothing for this long, and does not say that it is busy, may not be receiving."""
 WAIT_S: Final = 1.0
 """The longest that a write waits for credit."""
 

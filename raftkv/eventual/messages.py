@@ -64,7 +64,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """One chunk of a full sync of a stripe. Replaces ``states`` from cluster version 4 on."""
     probe: DigestProbe | None = None
     merging: bool = False
-    """Whether the sender is merging a stripe. It acknowledges nothing until the merge has finished."""
+    """Whether the sender is merging a stripe or has yet to apply the receiver's messages, which delays its ``ack``."""
     replica: bytes = b""
     """With ``hello``: the sender's replica ID."""
 

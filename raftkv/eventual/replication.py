@@ -173,6 +173,7 @@ class EventualReplicator:
 
     def _send_message(self, name: str, peer: Peer, message: Message, now: float) -> bool:
         message.number, message.ack = peer.sent + 1, peer.received
+        message.merging = message.merging or any(waiting is peer for _, waiting, _ in self._inbox)
         if not self._send(name, encode(message)):
             peer.errors += now - peer.last_progress_s > STUCK_S
             peer.not_before = now + max(self.limits.drain_delay_s, RETRY_S)
@@ -195,6 +196,8 @@ class EventualReplicator:
         if peer is None or not peer.up:
             return
         peer.credit.heard_s = now
+        if message.merging:
+            peer.credit.progress_s = now
         if self._applying:
             self._inbox.append((name, peer, message))
         else:
@@ -470,17 +473,19 @@ class EventualReplicator:
                 continue
             self._send_next(name, peer, now)
             self._request_quarantined_stripes(name, peer, now)
+        if self._inbox:  # it may hold the acknowledgements that would open the window for a heartbeat
+            self._keep_alive(now)
         self.backlog.needed = min(
             (peer.needed for peer in self.peers.values() if peer.known is not None), default=self.backlog.head
         )
 
     def _keep_alive(self, now: float) -> None:
-        """Send heartbeats to the peers while this node merges a long full sync. Without heartbeats, a peer would time
-        out and start another full sync.
+        """Send heartbeats to the peers while this node works through what it has received. Otherwise a peer would
+        time out and start another full sync.
         """
         for name, peer in self.peers.items():
             if peer.up and peer.known is not None and now >= max(peer.last_send_s + HEARTBEAT_S, peer.not_before):
-                self._send_message(name, peer, Message(0, 0, merging=True), now)
+                self._send_message(name, peer, Message(0, 0, merging=self._merge is not None), now)
 
     def _request_quarantined_stripes(self, name: str, peer: Peer, now: float) -> None:
         """Ask a peer for a full sync of each stripe that has keys quarantined after an internal error. Merging the
