@@ -645,7 +645,7 @@ class SettingsSchema:
     pending_drain_threshold: int = _setting(
         10_000,
         Integer(1, 10_000_000),
-        "A member that is more than this many operations behind gets a full state transfer.",
+        "A member this many operations behind slows writes down, or gets a full state transfer if it reconnects.",
     )
     pending_drain_batch_size: int = _setting(
         200, Integer(1, 1_000_000), "Operations per catch-up batch sent to a member that has reconnected."

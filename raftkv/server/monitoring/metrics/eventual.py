@@ -43,6 +43,12 @@ def eventual_metrics() -> tuple[Metric, ...]:
             ("peer",),
         ),
         Metric(
+            "raftkv_eventual_throttled_seconds_total",
+            "counter",
+            "Time for which this node's writes have waited for a slower member.",
+            read(lambda exchange: exchange.counters.throttled_s),
+        ),
+        Metric(
             "raftkv_drain_operations_total",
             "counter",
             "Times that a member reconnected and was sent the operations it had missed.",
