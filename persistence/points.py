@@ -295,7 +295,7 @@ class _RunCheck:
         self._chains: dict[int, bytes] = {}
 
     def base(self, file: BaseFile) -> str:
-        self._bases[file.index] = info = _verify_base(file, self._files)
+        self._bases[file.index] = info = verify_base(file, self._files)
         return info.origin.cluster_id
 
     def entries(self, file: EntriesFile) -> str:
@@ -321,7 +321,7 @@ class _RunCheck:
             raise ArchiveError(f"entry {index} has a different term in another file: the histories diverge")
 
 
-def _verify_base(base: BaseFile, files: Files) -> BackupInfo:
+def verify_base(base: BaseFile, files: Files) -> BackupInfo:
     with closing(files.open_read(base.path)) as file:
         backup = Backup(file)
         for _ in backup:
@@ -351,7 +351,7 @@ def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: in
     oldest = needed[0].run
     base = next(bases_before(oldest, files, from_index, from_ms), None)
     if base is not None:
-        _verify_base(base, files)
+        verify_base(base, files)
     return delete_before(runs(path, files), oldest, base, files)
 
 

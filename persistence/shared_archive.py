@@ -55,6 +55,10 @@ def save_shared_base(
     return info
 
 
+def entries_name(header: EntriesHeader) -> str:
+    return f"{header.first:020d}-{header.last:020d}-{header.last_term}-{header.last_stamp_ms}{ENTRIES_SUFFIX}"
+
+
 def remove_start(storage: Storage, directory: str, base: BackupInfo) -> None:
     """Remove the marker that a new base replaces, if there is one."""
     path = join(directory, RunStart(base.origin.index, base.origin.term, base.facts.stamp_ms).name)
@@ -159,7 +163,7 @@ class SharedArchiveWriter(ArchiveWriter):
         return info
 
     def _entries_name(self, header: EntriesHeader) -> str:
-        return f"{header.first:020d}-{header.last:020d}-{header.last_term}-{header.last_stamp_ms}{ENTRIES_SUFFIX}"
+        return entries_name(header)
 
     @property
     def _directory(self) -> str:

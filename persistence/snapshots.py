@@ -289,6 +289,11 @@ class SnapshotStore:
             raise SnapshotError(f"{name!r} with a seal of {len(seal)} bytes is not a valid snapshot name")
         return IncomingSnapshot(self, name, total_bytes, seal)
 
+    def paths(self) -> dict[int, str]:
+        """Return the path of each snapshot that is not known to be damaged, by its index."""
+        names = (name for name in self._names() if name not in self.damaged)
+        return {index_and_term(name)[0]: join(self.directory, name) for name in names}
+
     def parts(self) -> list[str]:
         """Return the names of partially received snapshots, newest last."""
         return sorted(name for name in self.files.listdir(self.directory) if PART_NAME.fullmatch(name))

@@ -28,7 +28,7 @@ SETTINGS: Final = Settings(node_id="n1", eventual=(DATABASE,), eventual_fsync="a
 NOW_MS: Final = 1_700_000_000_000
 
 
-class _InlineWriter(ForkedWriter):
+class InlineWriter(ForkedWriter):
     """Writes snapshots synchronously in this process, so that faults can be injected into its calls."""
 
     _written = False
@@ -63,7 +63,7 @@ class EventualScenario:
     def _open(self, disk: CellDisk) -> EventualStorage:
         self.incarnations += 1
         draw = Random(self.incarnations).randbytes  # noqa: S311 -- seeded on purpose
-        saved = open_storage(SETTINGS, DIRECTORY, lambda: NOW_MS, files=disk, draw=draw, make_writer=_InlineWriter)
+        saved = open_storage(SETTINGS, DIRECTORY, lambda: NOW_MS, files=disk, draw=draw, make_writer=InlineWriter)
         saved.store.open(DATABASE)
         return saved
 

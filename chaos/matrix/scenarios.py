@@ -10,6 +10,7 @@ from chaos.matrix.archives import ArchiveScenario
 from chaos.matrix.cells import Scenario
 from chaos.matrix.directories import DirectoryScenario, MoveScenario, SetAsideScenario
 from chaos.matrix.eventual import EventualScenario
+from chaos.matrix.eventual_archives import EventualArchiveScenario
 from chaos.matrix.logs import FullDiskScenario, LogScenario
 from chaos.matrix.loss_markers import LossMarkerScenario
 from chaos.matrix.manifests import ManifestScenario
@@ -26,6 +27,7 @@ SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
         "state repair": StateRepairScenario,
         "eventual": EventualScenario,
         "archive": ArchiveScenario,
+        "eventual archive": EventualArchiveScenario,
         "manifest": ManifestScenario,
         "schedule": ScheduleScenario,
         "directory": DirectoryScenario,

@@ -24,7 +24,7 @@ from persistence.entries import ArchivedEntry
 from persistence.files import join
 from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Fork, Lineage
-from raftkv.offline.repository import FIRST_FORMAT, FORMAT_VERSION, Group, Progress
+from raftkv.offline.repository import FIRST_FORMAT, FORMAT_VERSION, CopyProgress, Group, Progress
 from raftkv.serialization import encode_msgpack
 
 _LENGTH: Final = struct.Struct("!Q")
@@ -110,6 +110,21 @@ class AddBase(_Message, frozen=True):
 
     destination: Destination
     origin: BackupHeader
+
+
+class CopyEventual(_Message, frozen=True):
+    """Adds entries, or the file ``snapshot`` as a base, to a copy of the log of eventual databases."""
+
+    path: bytes
+    recipients: tuple[str, ...]
+    cluster_id: str
+    progress: CopyProgress
+    is_first: bool
+    entries: list[ArchivedEntry] = []
+    base: BackupHeader | None = None
+    snapshot: bytes = b""
+    checks_files: bool = False
+    """Whether to list the copy afterwards, and fail if its newest point is lost."""
 
 
 class Check(_Message, frozen=True):
@@ -218,6 +233,7 @@ Request: TypeAlias = (
     | BeginRun
     | AddBase
     | AddEntries
+    | CopyEventual
     | Flush
     | Confirm
     | Check

@@ -10,6 +10,7 @@ from persistence.archive import shared_runs
 from persistence.points import delete_before
 from persistence.storage import Storage
 from raftkv.machine.lineage import Lineage
+from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.repository import Record
 
 
@@ -30,8 +31,8 @@ class Retention:
             or any(record.started_ms in span for span in self._protected(record.indexes.get(group, inf)))
         ]
 
-    def prune(self, log: str, storage: Storage, index: float = inf) -> None:
-        """Delete what no restore to a retained time needs, nor one to entry ``index`` or later."""
+    def prune(self, log: str, storage: Storage, index: float = inf, time_ms: float = inf) -> None:
+        """Delete what no restore to a retained time needs, nor one to entry ``index``, of ``time_ms``, or later."""
         oldest_ms = min([self._horizon_ms, *(span.start for span in self._protected())])
         runs = shared_runs(log, storage.names(log))
         starts = [
@@ -40,6 +41,7 @@ class Retention:
             for base in run.bases
             if base.index <= index and (base.stamp_ms or 0) <= oldest_ms
         ]
-        if starts:
-            with suppress(FileNotFoundError):  # someone else is pruning
+        with suppress(FileNotFoundError):  # someone else is pruning
+            if starts:
                 delete_before(runs, *starts[-1], storage)
+            EventualArchive(log, storage).prune(min(oldest_ms, time_ms))

@@ -158,7 +158,8 @@ class Schedule:
             if request.archive_prefix != request.destination.prefix:  # another history may have that one
                 Timeline(replace(request.destination, prefix=request.archive_prefix), self._storage, "log")
             for group, index in kept[0].indexes.items():
-                retention.prune(join(join(os.fsdecode(request.archive_prefix), group), LOG), self._storage, index)
+                log = join(join(os.fsdecode(request.archive_prefix), group), LOG)
+                retention.prune(log, self._storage, index, kept[0].started_ms)
 
     def _delete(self, name: str) -> None:
         present = self._storage.names(self._backups)

@@ -21,6 +21,7 @@ from raftkv.backups.channel import (
     Channel,
     Check,
     Confirm,
+    CopyEventual,
     DeletedError,
     Destination,
     Flush,
@@ -34,6 +35,7 @@ from raftkv.backups.channel import (
     Survey,
     SurveyDirectory,
 )
+from raftkv.backups.eventual import copy_eventual
 from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
@@ -86,6 +88,8 @@ class Service:
                 storage, log = self._storage(destination), join(destination.folder, LOG)
                 base = save_shared_base(storage, log, origin, self._read, StateSummary(), StateSummary.stamp_of)
                 remove_start(storage, log, base)
+            case CopyEventual():
+                copy_eventual(request, self._new_storage(recipients=request.recipients))
             case _:
                 return self._serve_archive(request)
         return Result()

@@ -19,11 +19,11 @@ from raftkv.errors import InvariantError
 from raftkv.eventual.backlog import ReplicationBacklog
 from raftkv.eventual.chunks import CHUNK_MARK, Chunk, StripeTransfer, decode_chunk
 from raftkv.eventual.merging import stage
-from raftkv.eventual.operations import decode_operation, decode_row
+from raftkv.eventual.operations import Operation, decode_operation, decode_row
 from raftkv.eventual.states import STRIPE_MARK, StripeState, decode_state, fill, merge_stripe_state, state_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import STRIPES
-from raftkv.eventual.timestamps import join_vector
+from raftkv.eventual.timestamps import join_vector, ms_of
 from raftkv.serialization import encode_msgpack, encode_msgpack_into
 
 CHUNKED_SNAPSHOTS: Final = 5
@@ -43,19 +43,41 @@ def encode_entry(records: list[bytes], format_version: int = VERSION) -> bytes:
     return bytes([format_version]) + encode_msgpack(records)
 
 
-def replay(store: Store, entry: bytes) -> None:
+class TimeLimit:
+    """Restricts a replay to the writes that are stamped up to ``time_ms``."""
+
+    def __init__(self, time_ms: int) -> None:
+        self.time_ms = time_ms
+        self.stopped: set[int] = set()
+        """The stripes that have skipped a full sync with later writes. What follows it may depend on its earlier ones."""
+
+    def admits(self, operation: Operation) -> bool:
+        return ms_of(operation.stamp) <= self.time_ms and operation.target_stripe not in self.stopped
+
+    def admits_sync(self, sync: Chunk | StripeState) -> bool:
+        if any(ms_of(stamp) > self.time_ms for stamp in sync.vector or ()):
+            self.stopped.add(sync.stripe)
+        return sync.stripe not in self.stopped
+
+
+def replay(store: Store, entry: bytes, limit: TimeLimit | None = None) -> None:
     """Apply the records of a log entry to the store."""
     _read_format(store, entry)
     try:
         for record in _decode(memoryview(entry)[1:]):
             if record[:1] == STRIPE_MARK:
-                merge_stripe_state(store, decode_state(record[1:]))
+                state = decode_state(record[1:])
+                if limit is None or limit.admits_sync(state):
+                    merge_stripe_state(store, state)
             elif record[:1] == CHUNK_MARK:
-                merge = stage(store, decode_chunk(record[1:]), CELLS)
+                chunk = decode_chunk(record[1:])
+                merge = stage(store, chunk, CELLS) if limit is None or limit.admits_sync(chunk) else None
                 while merge is not None and merge.step():
                     pass
             else:
-                store.receive(decode_operation(record))
+                operation = decode_operation(record)
+                if limit is None or limit.admits(operation):
+                    store.receive(operation)
     except (msgspec.DecodeError, ValueError) as error:
         raise InvariantError(f"an entry of the log of eventual databases cannot be read: {error}") from error
 
@@ -99,12 +121,12 @@ def load(store: Store, content: Iterable[bytes]) -> None:
     The store is unusable after an exception.
     """
     try:
-        fill(store, map(decode_row, chain.from_iterable(_read_rows(store, filter(None, content)))))
+        fill(store, map(decode_row, chain.from_iterable(snapshot_rows(store, filter(None, content)))))
     except msgspec.DecodeError as error:
         raise InvariantError(f"a snapshot of eventual databases cannot be read: {error}") from error
 
 
-def _read_rows(store: Store, content: Iterator[bytes]) -> Iterator[list[bytes]]:
+def snapshot_rows(store: Store, content: Iterator[bytes]) -> Iterator[list[bytes]]:
     """Yield the rows of each record of a snapshot, and give the store the version vectors."""
     buffer = bytearray(next(content, b""))
     is_chunked = _read_format(store, buffer) >= CHUNKED_SNAPSHOTS

@@ -12,6 +12,7 @@ from persistence.points import Coverage, prune, restore_ranges, verify_files
 from persistence.storage import Storage
 from raftkv.errors import RaftKVError
 from raftkv.offline.backup import open_backup, translate_errors
+from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.histories import choose_cluster
 from raftkv.offline.points import from_archive, parse_index, parse_time
 from raftkv.offline.repository import GROUP, PASSED_TEST, PassedTest, is_damaged
@@ -33,6 +34,9 @@ class Inventory:
             self.archives = [(restorable(source, storage), {})]
         elif not self.archives:
             raise RaftKVError(f"{source} contains no archived entries; see raftkv backup ls")
+        with translate_errors(source):
+            self.eventual = [EventualArchive(found.path, storage) for found, _ in self.archives]
+        self.copies = [copy for archive in self.eventual for copy in archive.copies]
 
     def summary(self) -> list[str]:
         """Return a line with the restorable times of each history."""
@@ -52,6 +56,10 @@ class Inventory:
             with translate_errors(found.path):
                 problems += _losses(found, self._storage)
                 problems += verify_files(found, self._storage)
+        problems += [problem for archive in self.eventual for problem in archive.problems()]
+        for copy in self.copies:
+            with translate_errors(copy.files.path):
+                problems += [*_losses(copy.files, self._storage), *verify_files(copy.files, self._storage)]
         return [{"path": path, "reason": reason} for path, reason in problems]
 
 
@@ -171,5 +179,9 @@ def prune_archive(path: str, keep_from: str, files: Files | None = None) -> list
                     f"{path} ends with entry {last}, and --keep-from {keep_from} is beyond that entry. Nothing was deleted; write a time "
                     "as 2026-11-21T14:03:07Z"
                 )
-            return prune(path, files, from_index=index)
-        return prune(path, files, from_ms=parse_time(keep_from))
+            deleted = prune(path, files, from_index=index)
+            from_ms = restorable(path, files).first_ms if deleted else 0
+        else:
+            deleted = prune(path, files, from_ms=(from_ms := parse_time(keep_from)))
+        storage = files if isinstance(files, Storage) else Storage(local=files)
+        return deleted + EventualArchive(path, storage).prune(from_ms, verify=True)

@@ -10,7 +10,7 @@ from persistence.errors import CorruptionError
 from persistence.files import Files
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
-from raftkv.eventual.disk_format import dump, encode_entry, load, replay
+from raftkv.eventual.disk_format import dump, encode_entry, load, replay, snapshot_rows
 from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import REPLICA_BYTES
 
@@ -61,6 +61,14 @@ def store_from_snapshot(chunks: Iterable[bytes], now_ms: int) -> Store:
     load(store, chunks)
     store.keyspace.now_ms = now_ms
     return store
+
+
+def newest_write_ms(chunks: Iterable[bytes]) -> int:
+    """Return the time of the newest write that a snapshot covers, without loading its keys."""
+    store = Store(bytes(REPLICA_BYTES), lambda: 0)
+    for _ in snapshot_rows(store, filter(None, chunks)):
+        pass
+    return store.clock.peek_ms()
 
 
 def install(store: Store, data_dir: Path, files: Files) -> None:

@@ -103,9 +103,11 @@ class RestoredState:
     warnings: list[str] = field(default_factory=list)
     """Caveats about this state to show to the user."""
     eventual: Store | None = None
-    """The eventual databases of a stopped node or a backup; archives and snapshot files do not hold them."""
+    """The eventual databases of a stopped node or a backup. :mod:`.eventual_restore` adds those of an archive."""
     eventual_id: str = ""
-    """Identifies the backup that the eventual databases came from."""
+    """Identifies the backup that the eventual databases came from, or their time in an archive."""
+    eventual_ms: int = 0
+    """When that backup was taken."""
 
     @property
     def missing_databases(self) -> tuple[int, ...]:
@@ -228,7 +230,7 @@ def _load_eventual(point: RestoredState, backup: Backup, path: str) -> None:
             point.eventual = store_from_snapshot(backup.eventual_content(), origin.taken_ms)
         except InvariantError as error:
             raise RaftKVError(f"{path}: {error.message}") from error
-        point.eventual_id = f"{origin.node_id} {origin.taken_ms}"
+        point.eventual_id, point.eventual_ms = f"{origin.node_id} {origin.taken_ms}", origin.taken_ms
 
 
 def is_archive(path: str, files: Files) -> bool:

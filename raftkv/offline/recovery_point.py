@@ -55,6 +55,8 @@ class Pin(Struct, frozen=True, array_like=True):
     folder: str = ""
     """The directory below the prefix to which the manifest's sources are relative."""
     requested_ms: int | None = None
+    eventual_end_ms: int = 0
+    """Where the archive of eventual databases ended."""
 
     def encode(self) -> str:
         return urlsafe_b64encode(zlib.compress(encode_msgpack(self), 9)).decode().rstrip("=")

@@ -102,6 +102,22 @@ class Claim(Struct, frozen=True):
     """A time at which that leader was running, or 0."""
 
 
+class CopyProgress(Struct, frozen=True):
+    """Says how far a node has archived its log of eventual databases (:mod:`raftkv.offline.eventual_archive`)."""
+
+    format: int
+    node_id: str
+    index: int
+    reached_ms: int = 0
+    """The copy has all that the node had at this time. It is 0 while the copy is being begun or deleted."""
+    complete_ms: int = 0
+    """It has every member's writes up to this time."""
+    members: dict[str, int] = {}
+    """That time for each member."""
+    raft: Progress = Progress()
+    """Shows that the Raft log was idle meanwhile, which a node's own archive does not record otherwise."""
+
+
 class PassedTest(Struct, frozen=True):
     """Says that the archive was restored to entry ``index``, and gave the leader's digest."""
 
@@ -137,7 +153,7 @@ class ScheduledBackup(NamedTuple):
     record: Record
 
 
-T = TypeVar("T", Group, Record, Claim, PassedTest)
+T = TypeVar("T", Group, Record, Claim, CopyProgress, PassedTest)
 
 
 class _Format(Struct):

@@ -20,6 +20,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Lineage
 from raftkv.offline import repository
 from raftkv.offline.backup import format_timestamp, translate_errors
+from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.repository import (
     BACKUP_NAME,
     BACKUPS,
@@ -309,7 +310,9 @@ def restorable(path: str, files: Files, more: Sequence[BaseFile] = ()) -> Covera
         if is_log(path) and (group := _read_group(folder, storage)) is not None and group.name == _name_of(folder):
             return _cluster_of(group, parent_of(folder), storage).coverage_of(group, more)
         if (found := runs(path, files)) or not _name_of(path).isdecimal():
-            return coverage(path, found, files, more)
+            marks = [copy.progress.raft for copy in EventualArchive(path, storage).copies[-1:] if found]
+            idle = next(((mark.index, mark.complete_ms) for mark in marks if mark.index == found[-1].last), (0, 0))
+            return coverage(path, found, files, more, idle)
         return coverage(
             folder, [run for run in runs(folder, files) if _name_of(run.path) == _name_of(path)], files, more
         )

@@ -47,10 +47,12 @@ def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False
             warn(f"{archive.path}: {gap}")
         if not as_json:
             _print_runs(rows, "" if archive.path == directory else f", in {archive.path}")
+    for path, problem in (problem for eventual in inventory.eventual for problem in eventual.problems()):
+        warn(f"{path}: {problem}")
     if as_json:
         print(json.dumps([row for _, rows in found for row in rows]))
-    elif inventory.clusters:
-        print("", *inventory.clusters, sep="\n")
+    elif inventory.clusters or inventory.copies:
+        print("", *inventory.copies, *inventory.clusters, sep="\n")
 
 
 def _print_runs(found: list[dict[str, Any]], where: str) -> None:
@@ -84,7 +86,7 @@ def _verify(directory: Directory, identity: Identity = None, as_json: AsJson = F
     if as_json:
         print(json.dumps(problems))
     else:
-        print(*inventory.summary(), sep="\n")
+        print(*inventory.summary(), *inventory.copies, sep="\n")
         for problem in problems:
             print(f"{problem['path']}: {problem['reason']}")
         print(

@@ -21,6 +21,7 @@ from raftkv.errors import ConfigError, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.offline.backup import Storage
+    from raftkv.offline.eventual_archive import EventualArchive
     from raftkv.offline.manifest import Manifest
     from raftkv.offline.points import RestoredState, RestoreTarget
     from raftkv.offline.recovery_point import Pin
@@ -169,6 +170,9 @@ class _Job:
     shard_id: str = ""
     """The cluster id of the node's new shard."""
     pin: Pin | None = None
+    eventual_ms: int = 0
+    """The time of the eventual databases, if they come from an archive."""
+    lacks_eventual: bool = False
     warnings: list[str] = field(default_factory=list)
 
     def warn(self, text: str) -> None:
@@ -189,6 +193,8 @@ class _Job:
             )
         else:
             point = self._from_files(archive, has_peers=has_peers)
+            if eventual and point.machine.eventual:
+                self._add_eventual(point, self._eventual_archive(point.source))
         for warning in point.warnings:
             self.warn(warning)
         if not eventual:
@@ -196,11 +202,36 @@ class _Job:
         elif point.missing_databases:
             numbers = ",".join(map(str, point.missing_databases))
             self.warn(f"eventual databases ({numbers}) will be empty: {self.source} does not hold them")
-        elif point.eventual is not None and archive is not None:
-            self.warn("eventual databases are as of the backup: an archive does not hold them")
+        elif point.eventual is not None and archive is not None and not self.eventual_ms:
+            self.warn("eventual databases are as of the backup: the archive does not continue them")
         return point
 
+    def _eventual_archive(self, path: str) -> EventualArchive:
+        from raftkv.offline.backup import translate_errors
+        from raftkv.offline.eventual_archive import EventualArchive
+
+        with translate_errors(path):
+            return EventualArchive(path, self.storage)
+
+    def _add_eventual(self, point: RestoredState, archive: EventualArchive) -> None:
+        from raftkv.offline.eventual_restore import add_archived
+
+        if not archive.copies and not archive.damaged:
+            return
+        wanted_ms = self.target.stamp_ms
+        if self.target.index is not None or (self.layout and self.pin is None):  # a combined backup names an entry too
+            wanted_ms = point.machine.stamp_ms
+            self.warn(f"eventual databases go back to the time of entry {point.index}")
+        self.eventual_ms, shortfall = add_archived(point, archive, wanted_ms, self.pin)
+        if shortfall:
+            self.lacks_eventual, text = True, f"eventual databases may lack writes: {shortfall}"
+            if self.strict:
+                raise RaftKVError(f"{text}. Nothing was written. Pass another --to-time, or leave out --strict")
+            self.warn(text)
+
     def _from_prefix(self, clusters: list[StoredCluster], token: str | None, *, eventual: bool) -> RestoredState:
+        from msgspec import structs
+
         from raftkv.offline.histories import choose_cluster
         from raftkv.offline.recovery_point import Pin, RecoveryPoint, add_latest_eventual, load_pinned, wrong_kind
 
@@ -222,9 +253,12 @@ class _Job:
             point = load_pinned(cluster, pin)
         else:
             point, pin = search().load()
-        if eventual:
-            add_latest_eventual(point, cluster, pin, self.warn)
+        archive = self._eventual_archive(cluster.log(cluster.groups[0]))
+        pin = pin if token else structs.replace(pin, eventual_end_ms=archive.last_ms)
         self.source, self.pin, self.target = cluster.path, pin, replace(self.target, stamp_ms=pin.requested_ms)
+        if eventual and point.missing_databases:
+            self._add_eventual(point, archive)
+            add_latest_eventual(point, cluster, pin, self.warn)
         return point
 
     def _from_files(self, archive: str | None, *, has_peers: bool) -> RestoredState:
@@ -275,15 +309,20 @@ class _Job:
             "source": self.source,
             "point": pin.encode() if pin else "",
             "time": format_timestamp(min(item.until_ms for item in shards)),
-            "complete": pin is None or pin.is_complete,
+            "eventual_time": format_timestamp(self.eventual_ms) if self.eventual_ms else None,
+            "complete": (pin is None or pin.is_complete) and not self.lacks_eventual,
             "shards": msgspec.to_builtins(shards),
             "warnings": self.warnings,
         }
 
     def reach(self) -> Iterable[str]:
-        """Yield the lines that say how far a restore from a prefix got."""
+        """Yield the lines that say how far a restore got."""
         from raftkv.offline.backup import format_timestamp
 
+        if self.eventual_ms:
+            yield f"eventual     as of {format_timestamp(self.eventual_ms)}"
+        if self.lacks_eventual:
+            yield "INCOMPLETE   eventual databases may lack writes; see the warning"
         if self.pin is None:
             return
         if self.layout or len(self.members) > 1:

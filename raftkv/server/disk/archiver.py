@@ -156,10 +156,10 @@ class Archiver(Component):
         """Whether the end of the open archive has been compared with the log."""
         self._is_current = False
         """Whether this node has caught up with a confirmed leader since the archive was opened."""
-        self._complete = Progress()
+        self.complete = Progress()
         """The last entry of the cluster at some time."""
         self._wrote_at = 0.0
-        self._retry, self._base_retry = _Retry(), _Retry()
+        self._retry, self._base_retry, self._eventual_retry = _Retry(), _Retry(), _Retry()
         self._saving: BackupHeader | None = None
         self._saved: BackupHeader | None = None
         """The base backup that is being written beside the entries, and the last one since the archive was opened."""
@@ -177,6 +177,18 @@ class Archiver(Component):
         self.state = ArchiveState()
         self._thread = threading.Thread(target=self._work, name="archiver", daemon=True)
         self._thread.start()
+
+    # ------------------------------------------------------------ for the archiver of eventual databases
+    @property
+    def verified_path(self) -> str:
+        """The archive that this node writes, once it is known to hold this cluster's history, or else empty."""
+        return self._options.directory if self._is_verified and self.state.run else ""
+
+    def report_eventual(self, error: Exception | None) -> None:
+        if error is not None:
+            self._back_off(self._eventual_retry, error)
+        elif self._eventual_retry.error:
+            self._succeeded(self._eventual_retry)
 
     # ------------------------------------------------------------ log retention
     def first_needed(self) -> int:
@@ -285,7 +297,7 @@ class Archiver(Component):
         if error is None:
             self._is_current = True
             if self._source.log.last_index == self._source.applied:  # a later entry may have an earlier timestamp
-                self._complete = Progress(self._source.applied, leader_ms - 1)
+                self.complete = Progress(self._source.applied, leader_ms - 1)
 
     def _settle_incarnation(self, view: WriterState) -> None:
         """Record the node's incarnation in an archive that has none, or raise ArchiveError if it has another."""
@@ -588,7 +600,7 @@ class Archiver(Component):
         if retry.error:
             self._report.info("archiving has resumed", directory=self._options.directory)
         retry.error, retry.delay_s = "", RETRY_S
-        self.state.error = self._retry.error or self._base_retry.error
+        self.state.error = self._retry.error or self._base_retry.error or self._eventual_retry.error
 
     def _failed(self, error: Exception) -> None:
         self._back_off(self._retry, error)
@@ -608,7 +620,7 @@ class Archiver(Component):
         retry.error, retry.at = text, self._clock.monotonic() + retry.delay_s
         retry.delay_s = min(2 * retry.delay_s, RETRY_S_MAX)
         self.state.failures += 1
-        self.state.error = self._retry.error or self._base_retry.error
+        self.state.error = self._retry.error or self._base_retry.error or self._eventual_retry.error
 
     # ------------------------------------------------------------ shutdown
     async def stop(self) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 from persistence.archive import RunStart, WriterState
 from persistence.backup import BackupHeader, snapshot_content
 from persistence.entries import ArchivedEntry
+from persistence.files import join
 from raftkv.backups.channel import (
     AddBase,
     AddEntries,
@@ -33,7 +34,7 @@ from raftkv.backups.channel import (
 )
 from raftkv.machine.summary import StateSummary
 from raftkv.offline.backup import Read
-from raftkv.offline.repository import Progress
+from raftkv.offline.repository import LOG, Progress
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.disk.archiver import Archiver, SaveBase, reader_of
 from raftkv.server.disk.log_search import last_up_to_term
@@ -90,6 +91,10 @@ class SharedArchiver(Archiver):
     def is_continuing(self) -> bool:
         """Whether the archive in :attr:`destination` has been found to hold this node's history."""
         return self.destination is not None and self._compared == self.destination
+
+    @property
+    def verified_path(self) -> str:
+        return join(self.destination.folder, LOG) if self.destination and self.is_continuing and self.state.run else ""
 
     def _publish(self, view: WriterState) -> None:
         self._compared = self._opened
@@ -171,7 +176,7 @@ class SharedArchiver(Archiver):
         assert self._opened is not None
         if not self._opened.lineage.epochs or self._has_no_file:
             super()._idle(view, now)
-        elif self._complete.index == view.archived.index and self._complete != self._recorded:
+        elif self.complete.index == view.archived.index and self.complete != self._recorded:
             self._submit(self._record_progress, is_write=True)
         elif now >= self._wrote_at + self._options.file_s:
             self.confirm()
@@ -203,7 +208,7 @@ class SharedArchiver(Archiver):
 
     def _record_progress(self) -> None:
         assert isinstance(self._writer, _RemoteWriter)
-        complete, index = self._complete, self._writer.state.archived.index
+        complete, index = self.complete, self._writer.state.archived.index
         progress = complete if complete.index == index else Progress(index)
         self._writer.call(Confirm(progress))
         self._recorded = progress

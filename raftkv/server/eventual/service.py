@@ -43,6 +43,8 @@ from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, complete_entry
+from raftkv.server.disk import Archiver
+from raftkv.server.eventual.archiver import EventualArchiver
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.eventual.reader import EventualReader
@@ -108,6 +110,7 @@ class EventualDatabases:
         calls: PeerCalls,
         publish: Publish,
         long_reads: LongReads,
+        archiver: Archiver | None,
     ) -> None:
         """Create the service. ``submit`` sends a write to the Raft leader. ``replayed`` returns whether the node has
         finished replaying its Raft log after startup.
@@ -160,6 +163,7 @@ class EventualDatabases:
             clock.monotonic,
             lambda: replayed() and raft.replica.core.applied >= raft.replica.core.committed,
         )
+        self._archiver = archiver and EventualArchiver(settings, storage, archiver, self._logged_clocks, log)
         calls.prepare_removal = self.prepare_removal
         self.open()
 
@@ -234,12 +238,15 @@ class EventualDatabases:
         self._storage.log.start_committer(durable, failed)
         self._fence.start()
 
-    def close(self) -> None:
-        """Run the queued requests, then flush and close the log."""
+    async def stop(self) -> None:
+        """Run the queued requests, then archive, flush and close the log."""
+        self._is_closing = True
+        if self._archiver is not None:
+            self._process_requests()
+            await self._archiver.stop()
         for handle in (self._replication_timer, self._gc_handle):
             if handle is not None:
                 handle.cancel()
-        self._is_closing = True
         self._process_requests()
         self._storage.log.close()
         self._on_durable()
@@ -262,6 +269,9 @@ class EventualDatabases:
             if self._gc_handle is None:
                 self._collect_garbage()
             self._replicate()
+            # A leader of an earlier release would leave gaps, and a node that is no member does not know its peers.
+            if self._archiver is not None and self.store.format >= CHUNKED_SNAPSHOTS and not self._fence.refusal():
+                self._archiver.step(now)
         with suppress(LogFailedError):  # the log's thread reports it
             if self._storage.maintain(self._settings.snapshot_log_bytes):
                 self._storage.log.request_sync()
@@ -560,6 +570,14 @@ class EventualDatabases:
                 log.request_sync()
                 return
         self._on_durable()
+
+    def _logged_clocks(self) -> dict[str, int]:
+        """Return the time up to which the log has each peer's writes."""
+        if self._records:
+            self._write()
+        if self._storage.log.failed is not None:
+            raise self._storage.log.failed
+        return {name: peer.clock_ms for name, peer in self.replicator.peers.items()}
 
     def _on_failed(self, error: Exception) -> None:
         self._on_durable()

@@ -42,6 +42,11 @@ class EventualStorage:
     pending_snapshot_index: int = 0
     unchecked: int = 0
     """After a failed snapshot: how many stripes have yet to be searched for a key that cannot be encoded."""
+    retain_bytes: int = 0
+    """How much of the log may be kept for an archive."""
+    archived_index: int | None = None
+    """The last archived entry, while this node writes the archive."""
+    wants_snapshot: bool = False
 
     def maintain(self, log_bytes_max: int) -> bool:
         """Start a snapshot when the log has grown, and compact the log once the snapshot is written.
@@ -60,15 +65,27 @@ class EventualStorage:
                 _log.error("a snapshot of eventual databases failed", reason=str(self.writer.failure))
                 self.unchecked = STRIPES
             if written:
-                self.snapshot_index = self.pending_snapshot_index
-                self.log.compact_to(self.snapshot_index)  # one entry stays: an empty log would count from 1 again
+                self._compact()
                 return True
         elif self.store.withheld or self.store.staged or self.store.observed:
             return False  # only the log has the writes to quarantined keys, and the chunks of an unfinished full sync
-        elif self.log.last_index > self.snapshot_index and self.log.bytes_on_disk > log_bytes_max:
+        elif self.log.last_index > self.snapshot_index and (self.wants_snapshot or self._log_bytes > log_bytes_max):
             self.pending_snapshot_index = self.log.last_index
             self.writer.start(self.pending_snapshot_index, TERM, b"", lambda: dump(self.store))
         return False
+
+    @property
+    def _log_bytes(self) -> int:
+        return self.log.bytes_from(self.snapshot_index + 1) if self.retain_bytes else self.log.bytes_on_disk
+
+    def _compact(self) -> None:
+        """For an archive, keep the log since the previous snapshot, so that the next writer can begin without a gap."""
+        first = self.pending_snapshot_index  # one entry stays: an empty log would count from 1 again
+        if self.retain_bytes:
+            needed = min(self.snapshot_index, first if self.archived_index is None else self.archived_index)
+            first = min(first, max(needed, self.log.first_within(self.retain_bytes)))
+        self.snapshot_index, self.wants_snapshot = self.pending_snapshot_index, False
+        self.log.compact_to(first)
 
 
 def report(error: Exception, database: int, key: bytes | None) -> None:

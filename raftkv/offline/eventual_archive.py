@@ -1,0 +1,116 @@
+"""The part of an archive that holds eventual databases.
+
+Every member has its own log of them, with all members' writes in the order of their arrival. So each process that
+writes the archive adds a *copy* of its log::
+
+    ARCHIVE/eventual/<time begun>-<replica ID>/     bases and entries, named as in a shared archive
+        progress.json                               written first, and after each batch of files (CopyProgress)
+
+The timestamp in a base's name is that of its newest write. That of an entry is a watermark: the entries before it hold
+every member's writes up to that time.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from persistence.archive import shared_runs
+from persistence.backup import format_timestamp
+from persistence.directory import write_file
+from persistence.files import join, read_file
+from persistence.points import Coverage, coverage, delete_before, verify_base
+from persistence.storage import Storage
+from raftkv.offline.checked_json import encode_checked
+from raftkv.offline.repository import CopyProgress, DamagedError, decode
+
+FOLDER: Final = "eventual"
+PROGRESS: Final = "progress.json"
+_COPY: Final = re.compile(r"(\d{1,20})-[0-9a-f]+", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class LogCopy:
+    """One process's copy of its log."""
+
+    started_ms: int
+    progress: CopyProgress
+    files: Coverage
+
+    def __str__(self) -> str:
+        first, last = format_timestamp(self.first_ms) if self.first_ms else "the start", self.progress.reached_ms
+        return f"{self.files.path}  eventual databases from {first} to {format_timestamp(last)}"
+
+    @property
+    def first_ms(self) -> int:
+        """The first restorable time, or 0 if the copy has the log from its first entry."""
+        runs = self.files.runs
+        if not self.progress.index or (runs and runs[0].entries and runs[0].entries[0].first == 1):
+            return 0
+        return next((base.stamp_ms or 0 for run in runs for base in run.bases), self.progress.reached_ms)
+
+
+def write_progress(path: str, progress: CopyProgress, storage: Storage) -> None:
+    write_file(path, PROGRESS, encode_checked(progress), storage.unencrypted())
+
+
+class EventualArchive:
+    """A listing of the copies in an archive. It needs no key. Methods raise the errors of the storage."""
+
+    def __init__(self, archive: str, storage: Storage) -> None:
+        self.path, self.storage = join(archive, FOLDER), storage
+        self.copies: list[LogCopy] = []
+        """In the order in which they end."""
+        self.damaged: dict[str, int] = {}
+        """When each copy began whose progress is unknown, by the path of that file."""
+        self._unused: list[LogCopy] = []
+        for match in filter(None, map(_COPY.fullmatch, storage.names(self.path) if storage.exists(self.path) else ())):
+            file = join(path := join(self.path, match[0]), PROGRESS)
+            try:  # before the listing, or a file that is written in between would look lost
+                progress = decode(read_file(file, storage), CopyProgress, file)
+            except (DamagedError, FileNotFoundError):
+                if shared_runs(path, storage.names(path)):
+                    self.damaged[file] = int(match[1])
+                continue
+            files = coverage(path, shared_runs(path, storage.names(path)), storage, mark=(progress.index, 0))
+            (self.copies if progress.reached_ms else self._unused).append(LogCopy(int(match[1]), progress, files))
+        self.copies.sort(key=lambda copy: copy.progress.reached_ms)
+
+    @property
+    def last_ms(self) -> int:
+        return self.copies[-1].progress.reached_ms if self.copies else 0
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (path, description) for each copy that cannot be used, and for each gap between the others."""
+        yield from ((path, "it is damaged or missing") for path in self.damaged)
+        for at, copy in enumerate(self.copies[:-1]):
+            end_ms, next_ms = copy.progress.reached_ms, min(later.first_ms for later in self.copies[at + 1 :])
+            if next_ms > end_ms + 1:
+                yield self.path, f"there is a gap from {format_timestamp(end_ms)} to {format_timestamp(next_ms)}"
+
+    def prune(self, from_ms: float, *, verify: bool = False) -> list[str]:
+        """Delete what no restore to ``from_ms`` or later needs, and return the paths. The newest copy stays."""
+        kept = [copy for copy in self.copies if copy.progress.reached_ms >= min(from_ms, self.last_ms)]
+        cuts, deleted = [], []
+        for copy in kept:
+            runs = shared_runs(copy.files.path, self.storage.names(copy.files.path))
+            if starts := [(run, base) for run in runs for base in run.bases if (base.stamp_ms or 0) <= from_ms]:
+                if verify:
+                    verify_base(starts[-1][1], self.storage)
+                cuts.append((runs, *starts[-1]))
+        for copy in (*self._unused, *self.copies):  # oldest first, so that a crash leaves no gap
+            if copy not in kept and copy.started_ms < min(from_ms, self.last_ms):
+                deleted += self._delete(copy)
+        return deleted + [path for cut in cuts for path in delete_before(*cut, self.storage)]
+
+    def _delete(self, copy: LogCopy) -> list[str]:
+        path = copy.files.path
+        write_progress(path, replace(copy.progress, reached_ms=0), self.storage)  # or a crash would look like a loss
+        files = [join(path, name) for name in self.storage.names(path) if name != PROGRESS]
+        for file in (*files, join(path, PROGRESS), path):
+            self.storage.remove(file)
+        return files

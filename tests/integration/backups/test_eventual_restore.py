@@ -1,0 +1,93 @@
+"""Point-in-time restore of eventual databases, with real processes."""
+
+import json
+import shutil
+
+from chaos.cluster import wait_until
+from persistence.storage import Storage
+from raftkv.offline.eventual_archive import EventualArchive
+from raftkv.offline.restorable import restorable, stored_clusters
+from tests.integration.backups.helpers import contents, info, moment, new_key, run
+from tests.integration.eventual.nodes import clients, wait_served
+
+
+def wait_stored(source, time, field="complete_ms"):
+    def is_stored():
+        storage, time_ms = Storage(), 1000 * float(time)
+        log = next((item.log(item.groups[0]) for item in stored_clusters(str(source), storage)), str(source))
+        reached = (getattr(copy.progress, field) > time_ms for copy in EventualArchive(log, storage).copies)
+        return any(reached) and restorable(log, storage).last_ms > time_ms
+
+    wait_until(is_stored, "the archive of eventual databases", 60)
+    return time
+
+
+def count(source, data, *words):
+    """Return the restored counter, and whether the restore is complete."""
+    report = json.loads(run("restore", source, "--data", data, "--json", *words))
+    return int(contents(data, 1).get("n", 0)), report["complete"]
+
+
+def test_a_shared_archive_outlasts_a_partition_and_a_killed_leader(make_cluster, store, tmp_path):
+    prefix, key = store.url("eventual"), ("--identity", tmp_path / "key")
+    settings = {"archive_file_s": 1, "backup_recipients": new_key(key[1])}
+    cluster = make_cluster(archive_dir=prefix, eventual=1, faults="yes", **settings)
+    wait_served(cluster)
+    wait_stored(prefix, moment())
+    nodes, cut = clients(cluster), cluster.follower()
+    nodes[cut].execute_command("FAULT", "CUT", "*")
+    for node in nodes:
+        node.incr("n")
+    apart = ("--to-time", wait_stored(prefix, moment(), "reached_ms"), *key)
+    wait_stored(prefix, moment(), "reached_ms")
+    refusal = run("restore", prefix, "--data", tmp_path / "a", "--strict", *apart, code=2)
+    assert f"not caught up with n{cut + 1}" in refusal
+    assert count(prefix, tmp_path / "a", *apart) == (2, False)
+
+    nodes[cut].incrby("n", 10)
+    nodes[cut].execute_command("FAULT", "HEAL")
+    wait_stored(prefix, moment())
+    assert count(prefix, tmp_path / "b", *apart) == (3, True)
+
+    nodes[leader := cluster.leader()].incrby("n", 100)
+    before_kill = moment()
+    cluster.kill(leader)
+    nodes[cluster.leader()].incrby("n", 1000)
+    cluster.start(leader)
+    wait_stored(prefix, moment())
+    cluster.kill(*cluster.running)
+    assert count(prefix, tmp_path / "c", "--to-time", before_kill, *key) == (113, True)
+    assert count(prefix, tmp_path / "d", *key)[0] == 1113
+    assert "eventual databases from" in run("archive", "verify", prefix, *key)
+
+
+def test_a_nodes_own_archive_restores_prunes_and_refuses_after_a_loss(make_cluster, tmp_path):
+    archive = tmp_path / "archive"
+    cluster = make_cluster(1, archive_dir=archive, archive_file_s=1, eventual=1)
+    wait_served(cluster)
+    (node,) = clients(cluster)
+    wait_stored(archive, moment())
+    shutil.move(archive / "eventual", tmp_path / "gone")
+    wait_until(lambda: "was deleted" in info(cluster, 0)["archive_error"], "the error")
+    wait_until(lambda: not info(cluster, 0)["archive_error"], "a new copy")
+    node.incr("n")
+    first = moment()
+    cluster.kill(0)
+    cluster.start(0)
+    wait_served(cluster)
+    node.incr("n")
+    second = wait_stored(archive, moment())
+    node.flushdb()
+    assert cluster.stop(0) == 0
+    assert count(archive, tmp_path / "a", "--to-time", first) == (1, True)
+    assert count(archive, tmp_path / "b") == (0, True)
+
+    run("archive", "prune", archive, "--keep-from", second)
+    (copy,) = (archive / "eventual").iterdir()
+    assert "no gaps" in run("archive", "verify", archive)
+    assert count(archive, tmp_path / "c", "--to-time", second) == (2, True)
+    for lost in (max(copy.glob("*.entries")), copy / "progress.json"):
+        lost.unlink()
+        assert "missing" in run("archive", "verify", archive, code=1)
+        assert "eventual databases cannot be restored" in run("restore", archive, "--data", tmp_path / "d", code=2)
+    run("restore", archive, "--data", tmp_path / "d", "--no-eventual")
