@@ -68,7 +68,7 @@ class EventualLoader(Component):
 
     async def stop(self) -> None:
         if self.service is not None:
-            self.service.close()
+            await self.service.stop()
 
     def _start_service(self) -> None:
         if self.service is not None and not self._started:  # the replica starts first, and may already have opened it

@@ -360,6 +360,7 @@ class RaftGroup(Component):
             self.calls,
             self.pubsub.publish_from_script,
             self._long_reads,
+            self.archiver,
         )
 
     def _trim_heap(self) -> None:
