@@ -27,8 +27,7 @@ from raftkv.offline.eventual import TERM
 from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.eventual_restore import store_at
 from raftkv.offline.repository import Progress
-from raftkv.server.eventual import open_storage
-from raftkv.server.eventual.log_copier import LogCopier
+from raftkv.server.eventual import LogCopier, open_storage
 
 PATH: Final = "data"
 MINUTE_MS: Final = 60_000

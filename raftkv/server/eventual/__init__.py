@@ -5,7 +5,8 @@ the feature.
 """
 
 from raftkv.server.eventual.backup import catch_up, write_snapshot
+from raftkv.server.eventual.log_copier import LogCopier
 from raftkv.server.eventual.service import EventualDatabases
 from raftkv.server.eventual.storage import EventualStorage, open_storage
 
-__all__ = ["EventualDatabases", "EventualStorage", "catch_up", "open_storage", "write_snapshot"]
+__all__ = ["EventualDatabases", "EventualStorage", "LogCopier", "catch_up", "open_storage", "write_snapshot"]

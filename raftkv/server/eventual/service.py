@@ -163,7 +163,7 @@ class EventualDatabases:
             clock.monotonic,
             lambda: replayed() and raft.replica.core.applied >= raft.replica.core.committed,
         )
-        self._archiver = archiver and EventualArchiver(settings, storage, archiver, self._logged_clocks, log)
+        self._archiver = EventualArchiver(settings, storage, archiver, self._logged_clocks, log) if archiver else None
         calls.prepare_removal = self.prepare_removal
         self.open()
 

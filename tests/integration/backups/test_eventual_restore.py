@@ -1,7 +1,10 @@
 """Point-in-time restore of eventual databases, with real processes."""
 
 import json
+import os
 import shutil
+
+import pytest
 
 from chaos.cluster import wait_until
 from persistence.storage import Storage
@@ -91,3 +94,27 @@ def test_a_nodes_own_archive_restores_prunes_and_refuses_after_a_loss(make_clust
         assert "missing" in run("archive", "verify", archive, code=1)
         assert "eventual databases cannot be restored" in run("restore", archive, "--data", tmp_path / "d", code=2)
     run("restore", archive, "--data", tmp_path / "d", "--no-eventual")
+
+
+@pytest.mark.soak
+def test_leaders_begin_with_snapshots_and_retention_deletes_their_predecessors(make_cluster, store, tmp_path):
+    prefix, key = store.url("eventual-bases"), ("--identity", tmp_path / "key")
+    settings = {"snapshot_log_bytes": 1 << 20, "backup_keep": 2, "backup_interval_s": 6, "archive_file_s": 1}
+    cluster = make_cluster(
+        archive_dir=prefix, backup_to=prefix, eventual=1, backup_recipients=new_key(key[1]), **settings
+    )
+    for _ in range(3):
+        wait_served(cluster)
+        for node in clients(cluster):
+            node.set("large", os.urandom(1 << 20))
+            node.incr("n")
+            wait_stored(prefix, moment())
+        cluster.kill(leader := cluster.leader())
+        cluster.leader()
+        cluster.start(leader)
+    wait_stored(prefix, moment())
+    wait_until(lambda: run("archive", "ls", prefix).count("eventual databases from") == 1, "retention", 90)
+    end = wait_stored(prefix, moment())
+    cluster.kill(*cluster.running)
+    assert "from the start" not in run("archive", "verify", prefix, *key)
+    assert count(prefix, tmp_path / "new", "--to-time", end, *key) == (9, True)
