@@ -29,7 +29,7 @@ from tests.repetition import scaled
 ROOT = Path(__file__).resolve().parents[2]
 QUICK = ("directory", "archive", "snapshots", "move", "set aside", "log", "full disk")
 """The scenarios that do not run a whole node, used to look for injected bugs."""
-LONG = ("eventual", "eventual archive", "node", "follower")
+LONG = ("eventual", "node", "follower")
 """The scenarios with the most expensive cells. They drive the storage code that the others test with every fault."""
 LONG_SOAK_CELLS = 420
 """The cells that the soak run draws from the full matrix of a long scenario. A scale of 50 draws them all."""
