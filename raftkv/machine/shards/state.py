@@ -39,7 +39,7 @@ from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
-from raftkv.store.extensions import check_may_shard, extensions_of
+from raftkv.store.extensions import check_may_shard, extensions_of, sharding_veto
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.placement import Placement
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
@@ -130,6 +130,12 @@ class Host(SlotData, Protocol):
     @property
     def placing(self) -> Placing: ...
     def sharding_veto(self) -> str | None: ...
+
+
+@versioned
+def veto_as_shard(host: Host, number: int, _version: int) -> str | None:
+    """Return why a group cannot become the shard ``number``, with the remedy, or None if it can."""
+    return host.sharding_veto() if number else sharding_veto(host.keyspace)
 
 
 class ShardState:
@@ -243,7 +249,7 @@ class ShardState:
             raise CommandError(f"this group is already shard {number} of a sharded cluster")
 
     def _become_shard(self, keyspace: Keyspace, number: int, directory: Directory) -> None:
-        check_may_shard(self._host.sharding_veto())
+        check_may_shard(veto_as_shard(self._host, number, keyspace.cluster_version))
         if number and (self._host.eventual or any(database.size for database in keyspace.databases)):
             raise CommandError(
                 "a new shard must have no keys and no eventual databases; start it with empty directories"

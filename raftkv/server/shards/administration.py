@@ -17,6 +17,7 @@ from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.shards.directory import SHARDS_MAX, Autopilot, Directory, Shard, Transfer
 from raftkv.machine.shards.orders import Enlist, SetDirectory
 from raftkv.machine.shards.placing import Adopt
+from raftkv.machine.shards.state import veto_as_shard
 from raftkv.server.shards.coordinator import GIVING_UP, listed_members, with_shard
 from raftkv.server.shards.gossip import Gossip, name_shard
 from raftkv.server.shards.messages import (
@@ -123,7 +124,7 @@ class Administration:
                 return await self._place_unsharded(change)
             if not isinstance(change, Add):
                 raise CommandError("this cluster is not sharded; add a shard first")
-            check_may_shard(replica.machine.sharding_veto())
+            check_may_shard(veto_as_shard(replica.machine, 0, replica.machine.cluster_version))
         is_first = replica.state.directory_number is None
         before = self._first_directory(now_ms) if is_first else replica.state.directory
         if replica.state.number is None:
@@ -206,6 +207,10 @@ class Administration:
             raise CommandError(f"{error.message}; nothing was done") from None
         name = f"cluster '{change.cluster_id}'"
         _check_candidate(name, candidate, directory)
+        if veto_as_shard(self._replica.machine, 0, candidate.cluster_version):
+            raise CommandError(
+                f"plugins and branches need cluster version 11 on every shard; upgrade and start all members of {name}"
+            )
         if directory.placement:
             _check_may_place(name, candidate.cluster_version)
         check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
