@@ -1,4 +1,4 @@
-"""The catalog: the users, loaded scripts, functions, index definitions, hooks, history rules and settings of all shards.
+"""The catalog: the users, loaded scripts, functions, plugins, index definitions, rules and settings of all shards.
 
 Shard 0 orders every change and numbers the results by revision. The other shards log copies, and never go back to an
 older revision. The definitions themselves stay where an unsharded cluster keeps them, so this component holds little
@@ -33,6 +33,7 @@ from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
+from raftkv.machine.plugins import Plugin, Plugins
 from raftkv.machine.runner import Runner
 from raftkv.machine.settings import KeyspaceSettings, Setting
 from raftkv.machine.shards.directory import Natural
@@ -77,6 +78,17 @@ class Run(Struct, frozen=True, tag=True, omit_defaults=True):
     """Whether the client sees one keyspace, and so does not repeat the command on every shard."""
     request: bytes = b""
     """Identifies a session request, which is to run only once. Like ``is_strict``, it needs cluster version 11."""
+
+
+class ChangePlugins(Struct, frozen=True, tag=True):
+    """Loads or deletes a plugin on shard 0. It needs cluster version 11."""
+
+    args: list[bytes]
+    """Those of :meth:`Plugins.change`."""
+    request: bytes = b""
+    """As in :class:`Run`, but an error is kept too, so that a late attempt cannot succeed after it."""
+    refusal: bytes = b""
+    """An encoded error to keep for the request, in place of a change."""
 
 
 class AddScripts(Struct, frozen=True, tag=True):
@@ -125,8 +137,15 @@ class Version11Copy(Version10Copy, frozen=True, tag=True):
     settings: dict[str, Setting] = {}
 
 
-AnyCopy: TypeAlias = Copy | ExtendedCopy | Version10Copy | Version11Copy
-Order: TypeAlias = Run | AddScripts | CacheScript | AnyCopy
+class TablesCopy(Version11Copy, frozen=True, tag=True):
+    """A copy that also sets the plugins, of which any other full copy has none."""
+
+    plugins: dict[bytes, Plugin | None] = {}
+    """Those that the base has too are None, because modules are large."""
+
+
+AnyCopy: TypeAlias = Copy | ExtendedCopy | Version10Copy | Version11Copy | TablesCopy
+Order: TypeAlias = Run | ChangePlugins | AddScripts | CacheScript | AnyCopy
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 
@@ -155,6 +174,7 @@ class Content(NamedTuple):
     indexes: list[list[AnyDefinition]]
     extensions: dict[bytes, bytes]
     settings: dict[str, Setting]
+    plugins: dict[bytes, Plugin]
     needs_version_10: bool = False
 
     def orders_after(self, base: Content | None) -> Iterator[AddScripts | Copy]:
@@ -171,7 +191,11 @@ class Content(NamedTuple):
                 size += len(text)
         if piece or known is None:
             yield AddScripts(self.generation, piece)
-        copy = self._copy_after(base)
+        copy, old_plugins = self._copy_after(base), {} if base is None else base.plugins
+        if self.plugins != old_plugins:
+            plugins = {name: None if old_plugins.get(name) == item else item for name, item in self.plugins.items()}
+            yield TablesCopy(**asdict(copy), extensions=self.extensions, settings=self.settings, plugins=plugins)
+            return
         if self.settings != ({} if base is None else base.settings):
             yield Version11Copy(**asdict(copy), extensions=self.extensions, settings=self.settings)
             return
@@ -231,6 +255,7 @@ class Host(Protocol):
     keyspace: Keyspace
     runner: Runner
     users: Users
+    plugins: Plugins
     settings: KeyspaceSettings
     shards: ShardState
     transactions: TransactionState
@@ -271,6 +296,7 @@ class Catalog:
             _indexes_of(keyspace),
             shared_definitions(keyspace),
             self._host.settings.table,
+            {**self._host.plugins.by_name},
             has_version_10_schema(keyspace) or History.find(keyspace) is not None,
         )
 
@@ -284,7 +310,7 @@ class Catalog:
         if isinstance(order, CacheScript):
             return self._cache_script(context, order)
         number = self._host.shards.directory_number
-        if number is None or isinstance(order, Run) != (number == 0):
+        if number is None or isinstance(order, Run | ChangePlugins) != (number == 0):
             raise CommandError("only shard 0 changes the catalog, and only other shards copy it")
         writers = [part for part in self._host.transactions.prepared.values() if part.writes]
         has_trials = bool(self._host.transactions.trials)
@@ -293,6 +319,8 @@ class Catalog:
             raise LimitError(LOCKS_HELD, code="TRYAGAIN")
         if isinstance(order, Run):
             return self._run(context, order)
+        if isinstance(order, ChangePlugins):
+            return self._change_plugins(context, order)
         if isinstance(order, AddScripts):
             self._add_scripts(context.keyspace, order)
         elif self._is_next(order):
@@ -360,15 +388,29 @@ class Catalog:
         finally:
             context.caller, context.version = None, entry_version
         state.changes += 1
-        if order.request:
-            state.replies[order.request] = bytes(encode(reply, 2))
-            if len(state.replies) > REPLIES_MAX:
-                del state.replies[next(iter(state.replies))]
+        self._keep_reply(order.request, reply)
         if command.full_name == "SCRIPT FLUSH":
             state.generation += 1
         elif command.full_name == "FUNCTION DELETE":
             state.deleted = [*state.deleted, argv[2]][-DELETED_MAX:]
         return reply
+
+    def _change_plugins(self, context: Context, order: ChangePlugins) -> Reply:
+        if (reply := self._state.replies.get(order.request)) is None:
+            try:
+                reply = order.refusal or encode(self._host.plugins.change(context, order.args), 2)
+            except CommandError as error:
+                reply = encode(error, 2)
+            self._state.changes += 1
+            self._keep_reply(order.request, Raw(reply))
+        return Raw(reply)
+
+    def _keep_reply(self, request: bytes, reply: Reply) -> None:
+        if request:
+            replies = self._state.replies
+            replies[request] = bytes(encode(reply, 2))
+            if len(replies) > REPLIES_MAX:
+                del replies[next(iter(replies))]
 
     def _reply_to_repetition(self, name: str, argv: Argv, functions: dict[bytes, bytes]) -> Reply:
         """Return the reply to a command whose effect is already there, or None.
@@ -410,6 +452,8 @@ class Catalog:
             keyspace.library.set_functions(dict(order.functions))
         if isinstance(order, Version11Copy) or order.base is None:
             self._host.settings.replace(keyspace, order.settings if isinstance(order, Version11Copy) else {})
+        if isinstance(order, TablesCopy) or order.base is None:
+            self._host.plugins.adopt(order.plugins if isinstance(order, TablesCopy) else {})
         self._state.changes = order.revision
         if order.users is not None:
             self._host.users.replace(order.users)

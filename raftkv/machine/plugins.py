@@ -1,12 +1,12 @@
 """The WebAssembly modules of a cluster, a component of the replicated state (:mod:`raftkv.machine.components`).
 
 Apply only stores their bytes, so it needs no WebAssembly runtime. The node that proposes a module has validated it
-(:mod:`raftkv.server.plugins`).
+(:mod:`raftkv.server.plugins`). With shards, they are part of the catalog (:mod:`raftkv.machine.catalog`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
@@ -20,6 +20,7 @@ from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.jobs import table_bytes_max
 from raftkv.store.keyspace import Keyspace
@@ -27,7 +28,6 @@ from raftkv.store.keyspace import Keyspace
 PLUGINS: Final = b"plugins"
 PLUGINS_MAX: Final = 64
 TOTAL_BYTES_MAX: Final = 32 * 1024 * 1024
-NOT_ON_SHARDS: Final = "plugins do not work in a sharded cluster; use a Lua function instead"
 
 
 class Plugin(msgspec.Struct, frozen=True, array_like=True):
@@ -62,24 +62,34 @@ class Plugins:
         return sum(len(plugin.module) for plugin in self.by_name.values())
 
     def sharding_veto(self) -> str | None:
-        """Return why the cluster cannot become sharded, with the remedy, or None if it can."""
-        return "it has plugins, which do not work with shards; remove them with PLUGIN.DELETE" if self.by_name else None
+        """Return why the group cannot be added as a shard, with the remedy, or None if it can."""
+        return "it has plugins of its own; remove them with PLUGIN.DELETE" if self.by_name else None
 
+    @versioned
     def apply(self, context: Context, args: Argv) -> Reply:
+        if context.keyspace.slot_states is not None:
+            raise CommandError("the cluster has just become sharded; nothing was done, try again", code="TRYAGAIN")
+        return self.change(context, args)
+
+    def change(self, context: Context, args: Argv) -> int:
+        """Load or delete a plugin, in an unsharded cluster or on shard 0."""
         match args:
             case [b"DELETE", name]:
                 existed = self.by_name.pop(name, None) is not None
                 self._update_checksum()
                 return int(existed)
             case [b"ADD" | b"REPLACE" as verb, name, module, *functions]:
-                if context.keyspace.slot_states is not None:
-                    raise CommandError(NOT_ON_SHARDS)
                 bytes_max = min(TOTAL_BYTES_MAX, table_bytes_max(context.keyspace.job_limits))
                 self._check_room(name, module, bytes_max, replace=verb == b"REPLACE")
                 self.by_name[name] = Plugin(module, tuple(functions), sha256(module).digest())
                 self._update_checksum()
                 return 1
         raise CommandError("this change of plugins cannot be read")
+
+    def adopt(self, plugins: Mapping[bytes, Plugin | None]) -> None:
+        """Take over the plugins of shard 0. None stands for one that has not changed."""
+        self.by_name = {name: found for name, item in plugins.items() if (found := item or self.by_name.get(name))}
+        self._update_checksum()
 
     def _check_room(self, name: bytes, module: bytes, bytes_max: float, *, replace: bool) -> None:
         old = self.by_name.get(name)

@@ -1138,8 +1138,9 @@ def read_catalog_orders(path: Path) -> Any:
         machine.apply(1, header(STAMP_MS, V7) + encode_group(orders.order_group(orders.Enlist(number, Directory()))))
         machine.apply(2, path.read_bytes())
         content = machine.catalog.content()._asdict() | {"scripts": [*machine.keyspace.library.scripts.values()]}
-        if not content["needs_version_10"]:
-            del content["needs_version_10"]
+        for added in ("needs_version_10", "plugins"):
+            if not content[added]:
+                del content[added]
         if not content["settings"]:
             del content["settings"]
         else:

@@ -7,7 +7,7 @@ shard has caught up.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -18,10 +18,12 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError
-from raftkv.machine.catalog import LOCKS_HELD, AddScripts, AnyCopy, Order, Run, catalog_group
+from raftkv.machine.catalog import LOCKS_HELD, AddScripts, AnyCopy, ChangePlugins, Order, Run, catalog_group
 from raftkv.machine.settings import Changes, configure_group
+from raftkv.machine.shards.directory import Shard
 from raftkv.machine.shards.locks import EVERYTHING
 from raftkv.machine.users import UserTable, change_group
+from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode
 from raftkv.rules import versioned
 from raftkv.server.catalog.publisher import Publisher
@@ -61,6 +63,7 @@ class _Install(Struct):
 
 
 _RUN: Final = Method[Run, bytes]("catalog.run", Run, bytes, repeatable=False)
+_CHANGE_PLUGINS: Final = Method[ChangePlugins, bytes]("catalog.plugins", ChangePlugins, bytes, repeatable=False)
 _READ_USERS: Final = Method[bool, UserTable]("catalog.read_users", bool, UserTable)
 _CHANGE_USERS: Final = Method[_UserChange, int]("catalog.change_users", _UserChange, int, repeatable=False)
 _CONFIGURE: Final = Method[Changes, int]("catalog.configure", Changes, int, repeatable=False)
@@ -71,7 +74,7 @@ _CONFIRM: Final = Method[bool, None]("catalog.confirm", bool, None)
 
 @versioned
 def _has_settings(_version: int) -> bool:
-    """Return whether a shard of this cluster version can log the settings of the keyspace."""
+    """Return whether a shard of this cluster version can copy the settings of the keyspace, and plugins."""
     return True
 
 
@@ -94,6 +97,7 @@ class CatalogControl:
         self._prepared: dict[int, int] = {}
         """For each target of a move, a revision that it is known to have."""
         rpc.register_steps(_RUN, self._serve_run)
+        rpc.register_steps(_CHANGE_PLUGINS, self._serve_change_plugins)
         rpc.register_steps(_READ_USERS, self._serve_read_users)
         rpc.register_steps(_CHANGE_USERS, self._serve_change_users)
         rpc.register_steps(_CONFIGURE, self._serve_configure)
@@ -140,13 +144,27 @@ class CatalogControl:
         if replica.state.number is None:
             await self._serve_configure(changes)
             return True
-        for shard in replica.state.directory.live_shards:
-            known = self._view.cluster_version(shard.number)
-            if shard.state != "joining" and not (known and _has_settings(known)):
+        if not await self._can_copy(item for item in replica.state.directory.live_shards if item.state != "joining"):
+            return False
+        await self._call(0, _CONFIGURE, changes)
+        return True
+
+    async def change_plugins(self, order: ChangePlugins) -> int:
+        """Load or delete a plugin, and return the result once every shard has the change."""
+        if not await self._can_copy(self._replica.state.directory.live_shards):
+            raise CommandError("plugins need cluster version 11 on every shard; upgrade or start their nodes")
+        (result,) = ReplyParser().feed(await self._call(0, _CHANGE_PLUGINS, order))
+        if isinstance(result, RaftKVError):
+            raise result
+        await self.publish(users=False)
+        return int(result)
+
+    async def _can_copy(self, shards: Iterable[Shard]) -> bool:
+        for shard in shards:
+            if not ((known := self._view.cluster_version(shard.number)) and _has_settings(known)):
                 description = await self._call(shard.number, DESCRIBE, None)
                 if not _has_settings(description.report.status.cluster_version):
                     return False
-        await self._call(0, _CONFIGURE, changes)
         return True
 
     async def publish(self, *, users: bool) -> None:
@@ -195,6 +213,9 @@ class CatalogControl:
             raise CommandError("history needs cluster version 10 on every shard; upgrade or start their nodes")
         reply = await self._commit(order)
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
+
+    async def _serve_change_plugins(self, order: ChangePlugins) -> bytes:
+        return bytes(encode(await self._commit(order), 2))
 
     @versioned
     async def _may_keep_history(self, _version: int) -> bool:

@@ -8,9 +8,12 @@ from collections.abc import Mapping
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
+from raftkv.machine.batch import SessionRequest
+from raftkv.machine.catalog import ChangePlugins
 from raftkv.machine.settings import Changes
 from raftkv.machine.users import UserTable
 from raftkv.protocol.replies import Raw, Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.server.access import AclReplicator
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.catalog.scripts import ScriptSharing
@@ -33,14 +36,23 @@ class CatalogService(Component):
     def enabled(self) -> bool:
         return self._shards.enabled
 
-    async def run(self, database: int, argv: Argv, *, is_strict: bool = False, request: bytes = b"") -> Reply:
+    async def run(self, database: int, argv: Argv, *, is_strict: bool, session: SessionRequest | None) -> Reply:
         """Run a cluster-wide command, and return its reply once every shard has its effect. Raises RaftKVError.
 
-        The options are those of :class:`raftkv.machine.catalog.Run`. SCRIPT LOAD does not need the shards that are down.
+        ``is_strict`` is as in :class:`raftkv.machine.catalog.Run`. SCRIPT LOAD does not need the shards that are down.
         """
         if [*map(bytes.upper, argv[:2])] == [b"SCRIPT", b"LOAD"]:
             return Raw(await self._shards.spawn(self._scripts.load(database, argv)))
+        request = self._name_of(session)
         return Raw(await self._shards.spawn(self._control.run(database, argv, is_strict=is_strict, request=request)))
+
+    async def change_plugins(self, args: Argv, session: SessionRequest | None, refusal: bytes = b"") -> int:
+        """See :meth:`CatalogControl.change_plugins`."""
+        order = ChangePlugins(args, self._name_of(session), refusal)
+        return await self._shards.spawn(self._control.change_plugins(order))
+
+    def _name_of(self, request: SessionRequest | None) -> bytes:
+        return b"" if request is None else encode_msgpack((self._shards.number, request.session, request.sequence))
 
     async def share_scripts(self, digests: list[bytes], texts: Mapping[bytes, bytes]) -> set[bytes]:
         """See :meth:`ScriptSharing.share`."""

@@ -1,6 +1,7 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.across_slots import (
+    as_redirect,
     caller_of,
     can_reach_any_key,
     check_caller,
@@ -58,6 +59,7 @@ __all__ = [
     "address_of",
     "admit",
     "allows_fast_path",
+    "as_redirect",
     "authorize",
     "blocking_timeout_ms",
     "caller_of",

@@ -22,11 +22,12 @@ from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
-from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand
+from raftkv.server.client_state import SOCKET_BYTES, Client, ResolvedCommand, slot_of_result
 from raftkv.server.connections.admission import take_transaction
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.keys import slots_in
+from raftkv.server.connections.routing import moved_to
 from raftkv.server.connections.transactions import check_repeatable, merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Pop, Transaction, Watch
 
@@ -103,9 +104,16 @@ async def run_cluster_wide(
     node, client = connection.node, connection.client
     if deletes_documents(resolved.command, resolved.argv):
         return Raw(await transact(node, client.user, client.db, client.proto, [resolved.argv], session=session))
-    request = b"" if session is None else encode_msgpack((node.shards.number, session.session, session.sequence))
     is_strict = not connection.redirects or client.whole_keyspace or session is not None  # so it is no cluster client
-    return await node.catalog.run(client.db, resolved.authorized, is_strict=is_strict, request=request)
+    return await node.catalog.run(client.db, resolved.authorized, is_strict=is_strict, session=session)
+
+
+def as_redirect(node: ConnectionHost, reply: Reply) -> Reply:
+    """Turn the refusal that a session has stored into MOVED, which lets the client start anew."""
+    if (slot := slot_of_result(reply)) is None:
+        return reply
+    node.metrics.commands_moved += 1
+    return moved_to(slot, node.shards.client_address(node.shards.owner(slot)) or "?:0")
 
 
 async def watch_across_slots(connection: Connection, resolved: ResolvedCommand) -> Reply:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.errors import CommandError
 from raftkv.fast.plain import WRITE
-from raftkv.machine.batch import OPEN, Group
+from raftkv.machine.batch import OPEN, Group, SessionRequest
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
-from raftkv.server.connections.across_slots import run_cluster_wide
+from raftkv.server.connections.across_slots import as_redirect, run_cluster_wide
 from raftkv.server.connections.admission import is_cluster_wide, parse_run
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.connection import PENDING, Connection
@@ -51,7 +51,7 @@ def session_run(connection: Connection, resolved: ResolvedCommand) -> Reply:
     if refusal is not None and not is_completed_retry(connection, run):
         raise refusal
     if inner.command.takes_session:
-        return ServerContext(node, client, session=run).run(inner.command, inner.argv)
+        return _run_on_node(connection, inner, run)
     if is_cluster_wide(node, client, inner.command):
         return run_cluster_wide(connection, inner, run)
     timeout_ms = blocking_timeout_ms(client, inner)
@@ -61,6 +61,11 @@ def session_run(connection: Connection, resolved: ResolvedCommand) -> Reply:
     # The dispatcher starts this without suspending the connection, so that several can be in flight.
     group = b"", encode_command(inner.authorized), 1, inner.argv[0], (run.session, run.sequence, run.acknowledged)
     return PipelinedGroup(connection.replies, group, node.clock.monotonic(), resolved)
+
+
+async def _run_on_node(connection: Connection, resolved: ResolvedCommand, run: SessionRequest) -> Reply:
+    context = ServerContext(connection.node, connection.client, session=run)
+    return as_redirect(connection.node, await context.run(resolved.command, resolved.argv))
 
 
 def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> bool:

@@ -6,6 +6,8 @@ reads or that fails is checked in the same way, because its reads may not be of 
 
 In a client session, the commit also stores the reply, even if that is an error. A retry on any node may run the function
 again, but its commit then only returns the stored reply.
+
+With shards, the node's transaction coordinator takes each of these steps, so the keys may be anywhere.
 """
 
 from __future__ import annotations
@@ -16,12 +18,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from raftkv.commands.registry import Command
+from raftkv.commands.registry import Argv, Command
 from raftkv.config import Settings
 from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import RESULT
+from raftkv.machine.shards.guard import CrossSlotError, SlotError
 from raftkv.machine.transactions import as_all_or_nothing
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
@@ -29,6 +32,7 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.access import AccessControl
+from raftkv.server.catalog import CatalogService
 from raftkv.server.client_state import (
     LINEARIZABLE,
     Accounting,
@@ -41,6 +45,7 @@ from raftkv.server.client_state import (
 )
 from raftkv.server.plugins.invocation import Invocation, input_too_large
 from raftkv.server.reads import Readers
+from raftkv.server.shards import Shards, Transaction, Watch
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import Forwarder
 from raftkv.util.clock import Clock
@@ -67,6 +72,10 @@ class PluginHost(Protocol):
     @property
     def replicator(self) -> Replicator: ...
     @property
+    def shards(self) -> Shards: ...
+    @property
+    def catalog(self) -> CatalogService: ...
+    @property
     def routing(self) -> ClientPause: ...
 
 
@@ -85,7 +94,11 @@ class CallRequest:
 async def propose(node: PluginHost, group: Group, sender: Client | None = None) -> Any:
     """Commit a group of commands, and return its result as parsed RESP2. Raises the result if it is an error."""
     result: Any = await completed(lambda done: node.forwarder.submit(IndirectGroup(group, [], sender, done)))
-    (reply,) = ReplyParser().feed(result[0] if isinstance(result, tuple) else encode(result, 2))
+    return _parsed(result[0] if isinstance(result, tuple) else encode(result, 2))
+
+
+def _parsed(encoded: bytes) -> Any:
+    (reply,) = ReplyParser().feed(encoded)
     if isinstance(reply, RaftKVError):
         raise reply
     return reply
@@ -108,7 +121,7 @@ class Attempt:
 
     def __init__(self, node: PluginHost, client: Client, request: CallRequest) -> None:
         self._node, self._client, self._request = node, client, request
-        self._watched_from: int | None = None
+        self._watches: list[Watch] = []
         self.invocation = Invocation(
             node.settings, request.keys, request.args, node.clock.wall_ms(), client.proto, read_only=request.read_only
         )
@@ -118,21 +131,37 @@ class Attempt:
         node, client = self._node, self._client
         if (denial := self._denial(read)) is not None:
             return encode(denial, 2)
-        if self._watched_from is None:
-            self._watched_from = await self._watch()
-        reader = node.readers.of(LINEARIZABLE)
-        reply: Any = await completed(
-            lambda done: reader.add(
-                AtomicRead([read.argv], client.db, partial(_encode_read, node.settings, done), sender=client)
+        self._watches = self._watches or await self._watch()
+        if not node.shards.enabled:
+            reader = node.readers.of(LINEARIZABLE)
+            reply: Any = await completed(
+                lambda done: reader.add(
+                    AtomicRead([read.argv], client.db, partial(_encode_read, node.settings, done), sender=client)
+                )
             )
-        )
+        if node.shards.enabled:  # also if it has become so meanwhile
+            try:
+                reply = await node.shards.transact(self._transaction([read.argv]))
+            except RaftKVError as error:
+                raise _without_effect(error) from None
+            if len(reply) > node.settings.plugin_max_input_bytes:
+                raise input_too_large(node.settings)
         return bytes(reply)
 
-    async def _watch(self) -> int:
+    async def _watch(self) -> list[Watch]:
+        node, database, keys = self._node, self._client.db, self._request.keys
         try:
-            return int(await propose(self._node, Group(WATCH, self._client.db, 1, encode_command(self._request.keys))))
+            if node.shards.enabled:
+                return await node.shards.watch(database, keys)
+            index = int(await propose(node, Group(WATCH, database, 1, encode_command(keys))))
         except RaftKVError as error:
+            if node.shards.enabled and error.code in {SlotError.code, CrossSlotError.code}:
+                return await node.shards.watch(database, keys)
             raise _without_effect(error) from None
+        return [Watch(0, WatchedKey(database, key, index)) for key in dict.fromkeys(keys)]
+
+    def _transaction(self, commands: list[Argv]) -> Transaction:
+        return Transaction(self._client.db, commands, timeout_s=self._node.settings.request_timeout_ms / 1000)
 
     async def commit(self, failure: RaftKVError | None) -> Raw | RaftKVError | None:
         """Commit the run's writes, or none if it ended with ``failure``. Return the reply to the call, or None after a
@@ -146,15 +175,11 @@ class Attempt:
         reply = encode(failure, 2) if failure else invocation.reply
         if not writes and session is None and invocation.reads <= 1:  # one read is linearizable by itself
             return failure or Raw(reply)
-        index = self._watched_from
-        watches = () if index is None else tuple(WatchedKey(client.db, key, index) for key in [*invocation.keys_read])
-        commands = as_all_or_nothing(writes, node.machine.cluster_version)
-        if session is not None:
-            commands.append([RESULT, reply])
-        group = Group(TXN, client.db, len(commands), encode_commands(commands), watches, session)
         try:
-            replies = await propose(node, group, client if writes else None)
+            replies = await self._submit(writes, reply)
         except RaftKVError as error:
+            if error.code == SlotError.code:  # a session has stored this, so its client must start anew
+                return None if session is None else error
             raise (error if writes or session is not None else _without_effect(error)) from None
         if replies is None:
             return None
@@ -162,6 +187,22 @@ class Attempt:
         if session is not None and (stored := replies.pop()) != reply:  # an earlier attempt has committed
             reply = encode(ReplyParser().feed(stored)[0], client.proto)
         return _write_error(replies) or error_of(Raw(reply)) or Raw(reply)
+
+    async def _submit(self, writes: list[Argv], reply: bytes) -> Any:
+        """Return the replies to the writes, followed in a session by the stored reply, or None after a conflict."""
+        node, client, session = self._node, self._client, self._request.session
+        watches = tuple(item for item in self._watches if item.key.key in self.invocation.keys_read)
+        if node.shards.enabled or any(item.shard for item in watches):
+            transaction = self._transaction(writes)._replace(
+                is_multi=True, watches=watches, session=session, result=reply
+            )
+            return _parsed(await node.shards.transact(transaction))
+        commands = as_all_or_nothing(writes, node.machine.cluster_version)
+        if session is not None:
+            commands.append([RESULT, reply])
+        watched = tuple(item.key for item in watches)
+        group = Group(TXN, client.db, len(commands), encode_commands(commands), watched, session)
+        return await propose(node, group, client if writes else None)
 
     async def _wait_until_unpaused(self, write: Command) -> None:
         """Wait for the end of a CLIENT PAUSE that began after the call was admitted."""

@@ -12,9 +12,10 @@ from weakref import WeakValueDictionary
 
 from raftkv.commands.args import printable_arg
 from raftkv.errors import BusyError, CommandError, RaftKVError
-from raftkv.machine.batch import SessionRequest
-from raftkv.machine.plugins import NOT_ON_SHARDS, Plugin, delete_group, load_group
+from raftkv.machine.batch import Group, SessionRequest, commands_in
+from raftkv.machine.plugins import Plugin, delete_group, load_group
 from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import Client, completed
 from raftkv.server.plugins.call import Attempt, CallRequest, PluginHost, propose, result_group
@@ -76,17 +77,16 @@ class PluginService(Component):
         Compiling can outlast a client's attempt, so several nodes may be loading the module for one request. The
         session keeps the first outcome, even a refusal, so that a late attempt cannot undo a newer change.
         """
-        self._check_unsharded()
+        refused = b""
         try:
             compiled = await self._validate(module)
             group = load_group(name, module, compiled.functions, replace=replace)._replace(run=session)
         except CommandError as refusal:
             if session is None or self._node.machine.cluster_version not in EXTENSIONS:
                 raise
-            group = result_group(refusal, session)
+            group, refused = result_group(refusal, session), encode(refusal, 2)
         try:
-            if isinstance(outcome := await propose(self._node, group), list):  # a stored refusal
-                raise ReplyParser().feed(outcome[0])[0]
+            await self._change(group, refused)
         finally:
             self._prune()
 
@@ -97,11 +97,15 @@ class PluginService(Component):
 
     async def delete(self, name: bytes) -> int:
         """Remove a plugin from all members, and return 1 if it existed. Running calls finish."""
-        return int(await propose(self._node, delete_group(name)))
+        return await self._change(delete_group(name))
 
-    def _check_unsharded(self) -> None:
-        if self._node.machine.shards.number is not None:
-            raise CommandError(NOT_ON_SHARDS)
+    async def _change(self, group: Group, refusal: bytes = b"") -> int:
+        node = self._node
+        if node.shards.enabled and not (group.run and node.machine.sessions.has_reply(group.run)):
+            return await node.catalog.change_plugins(commands_in(group)[0][1:], group.run, refusal)
+        if isinstance(outcome := await propose(node, group), list):  # a stored refusal
+            raise ReplyParser().feed(outcome[0])[0]
+        return int(outcome)
 
     async def _compile(self, module: bytes, digest: bytes) -> Compiled:
         return await self._compiler.compile(module, digest, self._node.settings.plugin_compile_timeout_ms / 1000)
@@ -110,7 +114,6 @@ class PluginService(Component):
     async def call(self, client: Client, request: CallRequest) -> Reply:
         """Run a function until an attempt commits without a conflict, and return its reply."""
         node = self._node
-        self._check_unsharded()
         if client.eventual:
             raise CommandError(
                 "a plugin call is a transaction that needs consensus, and this database is eventual; use a linearizable database"

@@ -18,7 +18,7 @@ from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import TXN, Group
 from raftkv.machine.packed import pack
 from raftkv.protocol.replies import NIL_ARRAY, Raw, Reply
-from raftkv.server.client_state import LINEARIZABLE, Client, PendingGroup, ResolvedCommand, resolve, slot_of_result
+from raftkv.server.client_state import LINEARIZABLE, Client, PendingGroup, ResolvedCommand, resolve
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
@@ -26,13 +26,13 @@ from raftkv.server.connections import (
     Special,
     admit,
     allows_fast_path,
+    as_redirect,
     blocking_timeout_ms,
     caller_of,
     ends_transaction,
     exec_across_slots,
     exec_once_across_slots,
     is_cluster_wide,
-    moved_to,
     parse_run,
     transact,
     watch_across_slots,
@@ -137,7 +137,7 @@ async def _run_in_session(router: Router, connection: Connection, resolved: Reso
         return NIL_ARRAY
     commands = [] if is_empty else [inner.authorized]
     reply = await transact(node, client.user, client.db, client.proto, commands, is_multi=is_empty, session=session)
-    return NIL_ARRAY if timeout_ms is not None and reply == _NO_REPLIES else _redirected(router, Raw(reply))
+    return NIL_ARRAY if timeout_ms is not None and reply == _NO_REPLIES else as_redirect(router.node, Raw(reply))
 
 
 async def _are_keys_empty(connection: Connection, resolved: ResolvedCommand) -> bool:
@@ -148,21 +148,12 @@ async def _are_keys_empty(connection: Connection, resolved: ResolvedCommand) -> 
         return False  # a transaction waits for the shard
 
 
-def _redirected(router: Router, reply: Reply) -> Reply:
-    """Turn the refusal that a session has stored into MOVED, which lets the client start anew."""
-    if (slot := slot_of_result(reply)) is None:
-        return reply
-    shards = router.node.shards
-    router.node.metrics.commands_moved += 1
-    return moved_to(slot, shards.client_address(shards.owner(slot)) or "?:0")
-
-
 # ---------------------------------------------------------------- transactions
 async def _exec(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     start = partial(_start_transaction, connection, resolved)
     if resolved.command.name == "RAFT.ONCE":
-        return _redirected(router, await start())
-    return _redirected(router, await exec_with_rest(router, connection, _sender(connection), start))
+        return as_redirect(router.node, await start())
+    return as_redirect(router.node, await exec_with_rest(router, connection, _sender(connection), start))
 
 
 def _start_transaction(connection: Connection, resolved: ResolvedCommand) -> Awaitable[Reply]:
@@ -197,7 +188,7 @@ async def _run_pipeline(router: Router, connection: Connection, resolved: Resolv
     if reply.startswith(b"*"):
         node.account.record_requests([PendingGroup(Group(TXN, client.db, count, raw), None, 2, client=client)], started)
         node.account.count_errors_in_transaction(reply)
-    return _redirected(router, reply)
+    return as_redirect(router.node, reply)
 
 
 def _admit_pipeline(connection: Connection, raw: bytes) -> tuple[list[Argv], int, bool]:

@@ -336,18 +336,6 @@ def test_concurrent_calls_apply_exactly_once_through_a_failover_a_restart_and_a_
         assert db.plugin_call_ro("h", "percentiles", ["k", "none"], [50, 100]) == [20, 30]
 
 
-def test_shards_and_plugins_exclude_each_other(make_sharded):
-    sharded = make_sharded(1, spares=1)
-    with sharded.connect() as connection:
-        connection.request("PLUGIN.LOAD", "h", HISTOGRAM)
-        with pytest.raises(RaftKVError, match=r"PLUGIN\.DELETE"):
-            sharded.add(1)
-        connection.request("PLUGIN.DELETE", "h")
-        sharded.add(1)
-        for command in (("PLUGIN.LOAD", "h", HISTOGRAM), ("PLUGIN.CALL", "h", "record", 1, "k", 1)):
-            assert "do not work in a sharded cluster" in connection.call(*command)
-
-
 def test_a_node_does_not_import_wasmtime_until_it_is_used():
     check = "import sys, raftkv.server.start; assert 'wasmtime' not in sys.modules"
     subprocess.run([sys.executable, "-c", check], check=True)

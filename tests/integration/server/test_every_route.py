@@ -199,7 +199,7 @@ def test_no_route_reaches_a_key_that_the_user_lacks(site, step):
             assert "can't access" in reply or "from script" in reply, (argv, reply)
 
 
-@pytest.mark.parametrize("site", ["follower"], indirect=True)  # a sharded cluster has no plugins
+@pytest.mark.parametrize("site", ["follower"], indirect=True)  # the node that runs a plugin checks its commands
 def test_a_plugin_runs_no_command_that_the_user_lacks(site):
     calls = [*calls_with_keys()]
     steps = [[((write if command.write else read)("")[0], argv)] for command, argv in calls]

@@ -17,7 +17,7 @@ SET = [b"SET", b"k", b"v"]
 
 
 def test_a_call_that_began_before_client_pause_commits_after_it():
-    node = Mock(settings=Settings(), clock=SystemClock())
+    node = Mock(settings=Settings(), clock=SystemClock(), shards=Mock(enabled=False))
     node.routing = Routing(node.settings, node.clock, Mock(), node.machine, str)
     client = Mock(db=0, proto=2, deselected=None)
     attempt = Attempt(node, client, CallRequest(b"plugin", b"function", [b"k"], [], read_only=False, session=None))

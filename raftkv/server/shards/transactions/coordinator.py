@@ -205,7 +205,8 @@ class TransactionCoordinator:
                 if _may_run_here(transaction, error, findings) or await self._was_wrong_about_versions(error):
                     continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
-                if transaction.session is None and transaction.once is None:
+                runs_again = transaction.result is not None and isinstance(refusal, ChangedError)
+                if runs_again or (transaction.session is None and transaction.once is None):
                     return reply_for(transaction, refusal)
             finally:
                 is_first = False
@@ -325,7 +326,8 @@ class TransactionCoordinator:
             keyspace = self._replica.machine.keyspace
             slots = [claim_of_part(keyspace, parts[shard]).slots for shard in sorted(parts)]
             is_placed = not all(map(keyspace.placement.slots.isdisjoint, slots))
-            if not (is_placed and decider in self._view.owners()):  # or a client that knows no rules would come back
+            # A client would come back if it knows no rules, or if a plugin has left its key on this shard unused.
+            if not ((is_placed or transaction.result is not None) and decider in self._view.owners()):
                 raise SlotError(min(slots[-1], default=0))
         if all(self._view.cluster_version(shard) in TRANSACTION_SUMS for shard in (decider, *parts)):
             attempt.id = marked(attempt.id)

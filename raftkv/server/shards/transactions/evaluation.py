@@ -10,12 +10,14 @@ they see the client's command and may use any key.
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+from raftkv.commands import atomicity
 from raftkv.commands.args import printable_arg
 from raftkv.commands.effects import Cause
 from raftkv.commands.events import default_event, emits
@@ -162,6 +164,19 @@ class Evaluation:
         self._charge(len(encoded := encode(reply, self._proto)), is_logged=self._logs_replies)
         return Merged(self._effects, writes=True, computed=encoded) if self._effects else encoded
 
+    @contextmanager
+    def postponing_hooks(self) -> Iterator[None]:
+        """Run the AFTER hooks of several commands after the last of them."""
+        if self._gate is None:
+            yield
+            return
+        with self._gate.postponing(self._ctx) as react:
+            yield
+        savepoint = atomicity.begin(self._ctx)  # without one, the refusal of a hook would only be recorded
+        refusal = react()
+        atomicity.end(savepoint, is_refused=refusal is not None)
+        self._conclude(refusal)
+
     def leaves_to_shard(self, call: Call) -> bool:
         """Return whether a write that precedes a script runs only on its shard."""
         return self._remote is None or self._remote.leaves_to_shard(call)
@@ -170,7 +185,9 @@ class Evaluation:
     def _run_with_calls(self, call: Call) -> Reply:
         """Run a script, or a command as if a script had called it."""
         self._declared = {(call.database, key) for key in call.keys}
-        reply = reply_to(self._ctx, call.argv) if call.is_script else self.call(self._ctx, call.argv)
+        return self._conclude(reply_to(self._ctx, call.argv) if call.is_script else self.call(self._ctx, call.argv))
+
+    def _conclude(self, reply: Reply) -> Reply:
         if self._failure is not None:
             raise self._failure
         if isinstance(reply, RefusedError):

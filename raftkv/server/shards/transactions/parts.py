@@ -19,12 +19,12 @@ class PartsBuilder:
 
     __slots__ = ("_causes", "_commands", "_database", "_indivisible", "_selected")
 
-    def __init__(self, database: int, shards: Iterable[int]) -> None:
+    def __init__(self, database: int, shards: Iterable[int], *, all_or_nothing: bool = False) -> None:
         self._database = database
         self._commands: dict[int, list[Argv]] = {shard: [] for shard in shards}
         self._causes: dict[int, dict[int, Cause]] = {}
         self._selected: dict[int, int] = {}
-        self._indivisible: set[int] = set()
+        self._indivisible = {*self._commands} if all_or_nothing else set()
 
     @property
     def highest_shard(self) -> int:

@@ -9,7 +9,7 @@ Scripts and hooks find their keys as they run, which may take further rounds bet
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from itertools import starmap
 from typing import TYPE_CHECKING
 
@@ -23,6 +23,7 @@ from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, unpack_reply
 from raftkv.errors import CommandError
 from raftkv.hooks.table import HookTable, hooks_checksum
 from raftkv.machine.shards.transaction_orders import HOOKS_RAN, LOCK_ALL, Part
+from raftkv.protocol.encoder import encode
 from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
 from raftkv.server.shards.transactions.evaluation import Evaluation, Inputs
 from raftkv.server.shards.transactions.exploration import Exploration, Findings, Run, Tried
@@ -106,7 +107,7 @@ class TransactionPlan:
         ):
             self._explore(findings)
         elif not spanning:
-            builder = PartsBuilder(transaction.database, self._shards)
+            builder = self._new_builder()
             self._steps = [_place(builder, call) for call in self._calls]
             self.parts = builder.parts()
         else:
@@ -145,6 +146,10 @@ class TransactionPlan:
             return False
         is_divided = any(len(set(call.shards)) > 1 for call in writes)
         return is_divided and any(hooks.gate.may_see(key) for call in writes for key in call.keys)
+
+    def _new_builder(self) -> PartsBuilder:
+        transaction = self._transaction
+        return PartsBuilder(transaction.database, self._shards, all_or_nothing=transaction.result is not None)
 
     def _at(self, positions: Iterable[int]) -> list[Call]:
         return [call for at in sorted(positions) if isinstance(call := self._calls[at], Call)]
@@ -186,7 +191,7 @@ class TransactionPlan:
             }
 
     def _plan_first_round(self, placed: list[Call], needs: dict[KeyRef, Need], written: Collection[bytes]) -> None:
-        builder = PartsBuilder(self._transaction.database, self._shards)
+        builder = self._new_builder()
         for call in placed:
             _place(builder, call)
         self.parts = builder.parts()
@@ -233,7 +238,7 @@ class TransactionPlan:
                 changes = unpack_reply(replies[-1]) if self._hooks else ()
                 exploration.tried[shard] = Tried(self.parts[shard].commands, replies, answer.outcome.time_ms, changes)
         answers.clear()
-        builder = PartsBuilder(self._transaction.database, self._shards)
+        builder = self._new_builder()
         if exploration is None:
             within = within_limits({(item.database, item.key): item for item in values}, self._asked)
             self._evaluate(builder, within, {}, None)
@@ -302,7 +307,8 @@ class TransactionPlan:
                             raise
                 return _place(builder, call)
 
-            self._steps = [*starmap(step, enumerate(self._calls))]
+            with nullcontext() if self._transaction.result is None else evaluation.postponing_hooks():
+                self._steps = [*starmap(step, enumerate(self._calls))]
             self._transaction.on_progress(len(self._calls))
             self.value_bytes = evaluation.replacements.held_bytes
             self._failures = evaluation.failures.pack() if evaluation.failures.counts else b""
@@ -325,7 +331,9 @@ class TransactionPlan:
 
     def layout(self) -> bytes:
         """Return how to build the reply from those of the final parts (:mod:`.replies`)."""
-        return encode_layout(self._steps, is_multi=self._transaction.is_multi)
+        transaction = self._transaction
+        result = [encode(transaction.result, 2)] if transaction.result and transaction.session else []
+        return encode_layout([*self._steps, *result], is_multi=transaction.is_multi)
 
 
 def _is_write(call: Call) -> bool:
