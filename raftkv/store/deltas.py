@@ -80,6 +80,20 @@ def differences(
         yield _layout(slot, bucket, tables, lenders) if len(tables) > 1 else layout, own
 
 
+def share_again(copy: Database, source: Database, slot: int, written: Collection[bytes]) -> None:
+    """Let ``copy`` share what a slot has in common with that of ``source``, after a move has brought both in full."""
+    bucket, table = copy.bucket(slot), source.bucket(slot)
+    if bucket is table:
+        return
+    shared = [*_lent(bucket, table, bucket, written)]
+    if written or len(shared) < len(bucket) or shared != [*table] or bucket.deadlines() != table.deadlines():
+        theirs, table = table, bucket.copy()
+        for key in shared:
+            table.put_shared(theirs, key)
+            table.set_deadline(key, bucket.deadline(key))
+    copy.reshare_slot(slot, table, shared)
+
+
 def _lent(bucket: KeyTable, table: KeyTable, keys: Iterable[bytes], rows: Collection[bytes]) -> Iterator[bytes]:
     """Yield those of the ``keys`` of ``bucket`` that can take their value from ``table``."""
     for key in keys:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import compress, repeat
 from operator import is_not
@@ -123,6 +123,18 @@ class SharingTables(Tables):
         if not self.family:
             self._join([])
         self._base = self._buckets.copy()
+
+    def rebase_slots(self, slots: range) -> None:
+        """Treat the current content of some slots as shared, and as that of the view. No savepoint may be open."""
+        for held in filter(None, (self._base, self._view and self._view.buckets)):
+            held[slots.start : slots.stop] = self._buckets[slots.start : slots.stop]
+
+    def reshare_slot(self, slot: int, table: KeyTable, shared: Iterable[bytes]) -> None:
+        """Replace a slot's table by an equal one that shares some keys. Then call :meth:`rebase_slots` on both sides."""
+        if self.ledger is not None:
+            for key in shared:
+                self.ledger.forget(key)
+        self._buckets[slot] = table
 
     def _join(self, family: list[SharingTables]) -> None:
         self.family = family
