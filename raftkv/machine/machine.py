@@ -544,8 +544,10 @@ class StateMachine:
         needs_replies: bool,
     ) -> GroupResult:
         """Apply a client's commands for ``branch``. Once that is gone, only a retry passes, to get its stored reply."""
-        if not ((branch is not None and has_branch(self.keyspace, branch)) or self.may_have_run(group)):
-            return DroppedBranchError()
+        if branch is None or not has_branch(self.keyspace, branch):
+            if not self.may_have_run(group):
+                return DroppedBranchError()
+            self.runner.set_dropped(group.database)  # a pipeline would still run the commands that a lock has refused
         self._ordinal -= 1  # the call below counts the group again
         self._fenced_database = group.database
         try:
