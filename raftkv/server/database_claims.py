@@ -65,11 +65,7 @@ class DatabaseClaims(Component):
 
     def _needs_claim(self, number: int) -> bool:
         keyspace = self._machine.keyspace
-        if (
-            not 0 < number < len(keyspace.databases)
-            or keyspace.cluster_version not in DATABASE_CLAIMS
-            or keyspace.slot_states is not None
-        ):
+        if not 0 < number < len(keyspace.databases) or keyspace.cluster_version not in DATABASE_CLAIMS:
             return False
         return not (number in keyspace.use.written or number in self._machine.eventual or keyspace[number].is_copy)
 
