@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
+from raftkv.branches.shards import adopt_branches, moved_headers, placement_veto
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
 from raftkv.machine.blocked_clients import BlockedClients, node_of
@@ -39,7 +40,7 @@ from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
-from raftkv.store.extensions import check_may_shard, extensions_of, sharding_veto
+from raftkv.store.extensions import check_may_shard, extensions_of
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.placement import Placement
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
@@ -135,7 +136,7 @@ class Host(SlotData, Protocol):
 @versioned
 def veto_as_shard(host: Host, number: int, _version: int) -> str | None:
     """Return why a group cannot become the shard ``number``, with the remedy, or None if it can."""
-    return host.sharding_veto() if number else sharding_veto(host.keyspace)
+    return host.sharding_veto() if number else placement_veto(host.keyspace)
 
 
 class ShardState:
@@ -397,9 +398,11 @@ class ShardState:
             raise CommandError(f"shard {self.number} already owns some of the slots {order.first}-{order.last}")
         # The source may have reported keys as expired up to this time, and they must not return.
         context.keyspace.now_ms = self._host.stamp_ms = max(self._host.stamp_ms, order.stamp_ms)
+        records = extension_records(known.parts)
+        adopt_branches(context, moved_headers(records))
         for part in known.parts:
             install_part(self._host, part, order.stamp_ms, context.index)
-        install_extensions(self._host, extension_records(known.parts))
+        install_extensions(self._host, records)
         self.incoming[order.source] = Incoming(order.move)
         assert self.number is not None
         self.map.assign(SlotRange(order.first, order.last, self.number, order.epoch))

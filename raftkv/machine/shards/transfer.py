@@ -266,9 +266,13 @@ def _values(table: _Table) -> list[Any]:
 
 @contextmanager
 def _unobserved(database: Database) -> Iterator[Database]:
-    watched, key_filter = database.watched, database.key_filter
+    watched, key_filter, on_change = database.watched, database.key_filter, database.on_change
     database.watched = database.key_filter = None
+    if database.is_copy:  # a branch would take the move for its own writes
+        database.on_change = None
     try:
         yield database
     finally:
         database.watched, database.key_filter = watched, key_filter
+        if database.is_copy:
+            database.on_change = on_change

@@ -17,6 +17,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from raftkv.branches.table import headers_of
 from raftkv.commands.args import printable_arg
 from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.components import control_group
@@ -80,6 +81,8 @@ class Placer:
         """Return the rules with one added or removed. Raises CommandError if that is not possible."""
         replica, directory = self._replica, self._replica.state.directory
         rules = replica.machine.keyspace.placement.rules
+        if replica.state.number is not None and (branches := headers_of(replica.machine.keyspace)):
+            raise CommandError(f"the rules cannot change while {branches[0]} exists; remove it with BRANCH.DROP")
         if isinstance(change, Unplace):
             if (named := rule_named(rules, change)) is None:
                 raise CommandError(
@@ -171,6 +174,8 @@ class Placer:
         """Describe any data that this shard holds, but does not own under ``rules``. Other work runs between the steps."""
         now_ms, placement = await self._replica.barrier(), Placement(rules)
         machine, state, work = self._replica.machine, self._replica.state, 0
+        if branches := headers_of(machine.keyspace):  # it was created after the plan
+            return str(branches[0])
         for slot in range(SLOTS):
             if not state.is_valid:
                 raise BusyError("this node's state is being replaced")

@@ -150,10 +150,10 @@ class Shards:
         return self.spawn(self.control.prober.probe(database, argv, caller))
 
     def wait_until_ready(
-        self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0
+        self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0, branch: int = 0
     ) -> asyncio.Future[bool]:
         """Wait, without consuming, until a key on any shard may serve a blocking command (:meth:`Waiters.wait`)."""
-        return self.spawn(self.control.waiters.wait(database, argv, timeout_s, waited_s), is_cancellable=True)
+        return self.spawn(self.control.waiters.wait(database, argv, timeout_s, waited_s, branch), is_cancellable=True)
 
     def spawn(self, steps: Steps[T], *, is_cancellable: bool = False) -> asyncio.Future[T]:
         """Run a coroutine of :mod:`raftkv.server.shards.tasks`, and return its result as a future."""
