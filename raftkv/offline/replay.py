@@ -32,7 +32,7 @@ from raftkv.machine.changes import ChangeCollector, Entry, Interest, InterestInd
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.arithmetic import check_past_entry
 from raftkv.offline.backup import translate_errors
-from raftkv.offline.past import PastBatch, past_keys
+from raftkv.offline.past import PastBatch, past_keys, shard_point
 from raftkv.offline.points import Replay, RestoreTarget
 from raftkv.offline.restorable import restorable
 from raftkv.offline.state import load_snapshot
@@ -76,6 +76,8 @@ class ReplayRequest(msgspec.Struct, frozen=True):
     """The directory for a temporary tier, or None to keep everything in memory."""
     wants_past: bool = False
     """Asks instead for the keys of the only interest, a prefix, as they were before ``first`` and if they differ now."""
+    shard: int | None = None
+    """With ``wants_past``, the group's number if it is a shard now."""
 
 
 def framed(index: int, body: bytes) -> bytes:
@@ -148,18 +150,24 @@ def _send_past(
 ) -> None:
     """Send batches of past keys. Only the final batch, which is empty, carries the index ``last``."""
     ((number, prefix, _),) = request.interests
-    past, time_ms = Database(machine.keyspace), 0
+    past, time_ms, shard, then = Database(machine.keyspace), 0, request.shard, None
     for index, payload in entries:
         if index == request.first:
-            if machine.shards.number is not None:
+            if shard is not None:
+                then = shard_point(machine, shard, prefix)
+            elif machine.shards.number is not None:
                 raise RaftKVError("the cluster was sharded at that point; choose a later one, or restore a backup")
-            past.share(machine.keyspace.databases[number])
+            if number < machine.database_count and (
+                then is None or then.ranges
+            ):  # or it had none of the cluster's keys
+                past.share(machine.keyspace.databases[number])
             time_ms = machine.stamp_ms
         aborts.replay(machine, index, payload)
     machine.keyspace.now_ms = machine.stamp_ms
     for keys in past_keys(number, machine.keyspace.databases[number], past, prefix):
         parent.sendall(framed(request.first - 1, encode_msgpack(PastBatch(time_ms, keys))))
-    parent.sendall(framed(request.last, encode_msgpack(PastBatch(time_ms, []))))
+    points = b"" if shard is None else encode_msgpack((then, shard_point(machine, shard, prefix)))
+    parent.sendall(framed(request.last, encode_msgpack(PastBatch(time_ms, [], points))))
 
 
 def _load_base(machine: StateMachine, base: ReplayBase, first: int, aborts: Aborts) -> _Entries:
