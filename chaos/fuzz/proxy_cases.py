@@ -25,7 +25,7 @@ KNOWN_DIFFERENCES: Final = {
     "compaction rules": "a rule cannot link two slots, and its series cannot be used with keys of other shards",
     "MEMORY USAGE": "a value that was sent to another shard can have a slightly different size",
     "hooks of dropped documents": "FT.DROP and FT.DROPINDEX with DD are refused if a hook leaves its slot",
-    "branches": "they are refused",
+    "branches": "MULTI cannot change or compare them, and the pages of BRANCH.DIFF end at other slots",
 }
 """What is not generated, because shards still differ in it. The names are those of :meth:`_Calls._features`."""
 _NOT_COMPARABLE: Final = {

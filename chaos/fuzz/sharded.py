@@ -4,6 +4,8 @@
   a move, and orders about transactions. So most commands meet owned, locked, frozen and foreign slots.
 * :func:`_compare_with_one_shard` sends each command to the owner of its keys, and expects the replies and data of a
   cluster in which nothing moves. The shards spill every value after every entry, and that cluster spills none.
+
+A case that creates branches has two from the start, which must have the same differences however their slots move.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ from chaos.fuzz.replicated import Replicas
 from chaos.fuzz.spilling import EagerTier
 from chaos.fuzz.transactions import check_locks_held, locked_contents, transaction_groups
 from raftkv.access.scripts import unwrap_script
+from raftkv.branches.changes import Change, Comparison
+from raftkv.branches.table import Branches
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import data_command, slot_keys
@@ -43,6 +47,8 @@ _SLOTS: Final = tuple(map(key_slot, _TAGS))
 _DIRECTORY: Final = Directory(1, (Shard(0, "c0"), Shard(1, "c1")))
 _DEFINITIONS: Final = group_of(batch.PLAIN, 0, fixtures.DEFINITIONS)
 """Scripts, functions and indexes, which each shard gets before it is enlisted."""
+_BRANCHES: Final = [group_of(batch.PLAIN, database, commands) for database, commands in fixtures.BRANCHES[-2:]]
+"""Shard 0 creates them before it is enlisted, because afterwards that takes a coordinator."""
 _STRAY_SHARE: Final = 0.02
 """The share of keys that do not get the hash tag of their request."""
 
@@ -122,8 +128,8 @@ def _next_orders(machines: Sequence[StateMachine], rng: Random) -> Iterator[tupl
 
 # ------------------------------------------------------------------ replicas of two shards
 class _Cluster:
-    def __init__(self) -> None:
-        self.shards = [Replicas(), Replicas()]
+    def __init__(self, before_sharding: list[Group]) -> None:
+        self.shards, self._before_sharding = [Replicas(), Replicas()], before_sharding
 
     def apply(self, step: Step) -> None:
         rng = Random(step.position)  # noqa: S311 -- seeded on purpose
@@ -136,6 +142,8 @@ class _Cluster:
                 mine, at = [orders.Enlist(number, _DIRECTORY)], 2
             parts, locked = transaction_groups(machine, step, number), locked_contents(machine)
             groups = [*step.groups[:at], *map(orders.order_group, mine), *shared[number], *parts, *step.groups[at:]]
+            if machine.shards.number is None and not number:
+                groups[at:at] = self._before_sharding
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
             before = live_contents(machine.keyspace, now_ms, frozen)
@@ -191,13 +199,19 @@ class _Log:
             self.apply(machines[number], orders.order_group(order))
 
 
-def _compare_with_one_shard(steps: Sequence[Step]) -> None:
+def _compare_with_one_shard(steps: Sequence[Step], before_sharding: list[Group]) -> None:
     log, unmoved, machines = _Log(), StateMachine(), [StateMachine(), StateMachine()]
     for machine in machines:
         machine.tier = EagerTier(page_bytes=1)
-    for number, machine in ((0, unmoved), *enumerate(machines)):
+    for machine in (unmoved, *machines):
         log.apply(machine, _DEFINITIONS)
+    for group in before_sharding:
+        log.apply(unmoved, group)
+        log.apply(machines[0], group, advance=False)
+    for number, machine in ((0, unmoved), *enumerate(machines)):
         log.apply(machine, orders.order_group(orders.Enlist(number, _DIRECTORY)))
+    for order in machines[0].catalog.content().orders_after(None) if before_sharding else ():
+        log.apply(machines[1], catalog_group(order))
     for step in steps:
         rng = Random(step.position)  # noqa: S311 -- seeded on purpose
         log.now_ms = max(log.now_ms, step.timestamp_ms)
@@ -218,6 +232,18 @@ def _compare_with_one_shard(steps: Sequence[Step]) -> None:
         sorted(live_contents(unmoved.keyspace, log.now_ms, _SLOTS).items()),
         sorted(moved.items()),
     )
+    check_equal("a move changed what a merge would do", _differences(log, [unmoved]), _differences(log, machines))
+
+
+def _differences(log: _Log, machines: Sequence[StateMachine]) -> list[tuple[bytes, bytes, Change]]:
+    found = []
+    for machine in machines:
+        log.apply(machine, group_of(batch.PLAIN, 0, [[b"DBSIZE"]]))  # advances its time
+        for header, base in table.by_name.values() if (table := Branches.find(machine.keyspace)) else ():
+            sides = Comparison(machine.keyspace, header)
+            changes = ((key, sides.change(key, kept)) for _, rows in base.by_slot() for key, kept in rows)
+            found += [(header.name, key, change) for key, change in changes if change is not None]
+    return sorted(found)
 
 
 def _run_on_owner(log: _Log, machines: Sequence[StateMachine], group: Group) -> bytes | None:
@@ -246,9 +272,11 @@ def _keyed_commands(step: Step) -> Iterator[tuple[int, Argv]]:
 
 def run(steps: Sequence[Step]) -> None:
     """Run the steps on two shards. Raises CheckError if a check fails."""
-    cluster = _Cluster()
+    has_branches = any(b"BRANCH.CREATE" in bytes(group.data) for step in steps for group in step.groups)
+    keys = [group for step in steps[:1] for group in step.groups[2:]]
+    cluster = _Cluster(before_sharding := [*keys, *_BRANCHES] if has_branches else [])
     for step in steps:
         cluster.apply(step)
     for shard in cluster.shards:
         shard.check_round_trips(shard.leader)
-    _compare_with_one_shard(steps)
+    _compare_with_one_shard(steps, before_sharding)

@@ -73,6 +73,17 @@ class Base:
         self._keyspace.on_rollback(self._use_view, self._view, self._not_in_base)
         self._use_view(self._database.freeze(), set())
 
+    def refreeze_buckets(self, buckets: range) -> None:
+        """Like :meth:`refreeze`, for the buckets whose keys have arrived or left. It cannot be rolled back."""
+        self._database.rebase_slots(buckets)
+        self._not_in_base = {key for key in self._not_in_base if key_slot(key) not in buckets}
+
+    def moving_with(self, slots: range) -> list[Row]:
+        """Return the rows of the keys that move with ``slots``, in order."""
+        slot_of, buckets = self._database.slot_of, self._keyspace.placement.buckets(slots)
+        rows = (row for bucket in buckets if bucket in self._slots for row in sorted(self._slots[bucket].items()))
+        return [row for row in rows if slot_of(row[0]) in slots]
+
     def _use_view(self, view: FrozenView, not_in_base: set[bytes]) -> None:
         self._view, self._not_in_base = view, not_in_base
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from raftkv.branches.base import branch_bytes
 from raftkv.branches.changes import ADDED, CHANGED, DELETED, WORK_MAX, Comparison
-from raftkv.branches.creation import create_branch
+from raftkv.branches.creation import Proposal, create_branch
 from raftkv.branches.merge import Strategy, merge
 from raftkv.branches.table import Branch, Branches
 from raftkv.commands import costs
@@ -23,22 +23,22 @@ from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD, UNSHARDED
+from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scan_args import page_access, parse_page_options
 from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
+from raftkv.store.slots import SLOTS
 from raftkv.versions import V9, V10
 
 _DIFF_WORK_MAX: Final = WORK_MAX // 5
 _branch_command = partial(command, group="branches", since="raftkv 0.1.0", version=V9)
 
 
+@versioned
 def _find_table(ctx: Context) -> Branches | None:
     """Return the table, or None if there is no branch. Raises CommandError where branches are not supported."""
-    if ctx.keyspace.slot_states is not None:
-        raise LimitError("a sharded cluster has no branches, because a merge could not be atomic across shards")
     if ctx.db.eventual:
         raise LimitError(
             f"database {ctx.db_index} is eventual and has no branches, because its changes have no total order. "
@@ -65,11 +65,13 @@ def _require_branch(ctx: Context, name: bytes) -> Branch:
     reads_any_key=always,
     events=no_events,
     growth=Growth.REPORTED,
-    routing=UNSHARDED,
+    routing=CATALOG,
 )
 def create(ctx: Context, argv: Argv) -> Reply:
     _find_table(ctx)
-    number, indexes = None, True
+    number, indexes, proposal = None, True, None
+    if ctx.keyspace.slot_states is not None:
+        argv, proposal = Proposal.split(argv)
     words = iter(argv[2:])
     for word in map(bytes.upper, words):
         if word == b"NOINDEXES":
@@ -78,7 +80,7 @@ def create(ctx: Context, argv: Argv) -> Reply:
             number = parse_int(value)
         else:
             raise syntax_error()
-    return create_branch(ctx, argv[1], number, indexes=indexes)
+    return create_branch(ctx, argv[1], number, proposal, indexes=indexes)
 
 
 @_branch_command(
@@ -107,7 +109,9 @@ def list_branches(ctx: Context, _argv: Argv) -> Reply:
     summary="Iterate over the keys that a merge would add, change or delete, and mark the conflicts. Cursor 0 starts and "
     "ends the iteration.",
     key_prefixes=lambda argv: page_access(argv[2:], takes_cursor=True),
-    routing=UNSHARDED,
+    routing=Routing(
+        Route.CURSOR, parse=lambda argv: min(parse_page_options(argv[2:], takes_cursor=True).cursor, SLOTS - 1)
+    ),
 )
 def diff(ctx: Context, argv: Argv) -> Reply:
     options = parse_page_options(argv[2:], takes_cursor=True)
@@ -139,7 +143,7 @@ def diff(ctx: Context, argv: Argv) -> Reply:
     events=emits_or_deletes(b"restore", GENERIC),
     checks_writes=True,
     growth=Growth.REPORTED,
-    routing=UNSHARDED,
+    routing=CATALOG,
 )
 def merge_branch(ctx: Context, argv: Argv) -> Reply:
     strategy, is_partial = None, False
@@ -167,7 +171,7 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
     "With IFUNCHANGED, fail if it has changes that are not merged.",
     key_prefixes=lambda _argv: [KeyPrefix(b"", "delete")],
     events=no_events,
-    routing=UNSHARDED,
+    routing=CATALOG,
 )
 @versioned
 def drop(ctx: Context, argv: Argv) -> Reply:

@@ -4,24 +4,29 @@ A branch is a numbered database that begins by sharing the data of its parent, s
 branches. The table ties the two database numbers together, and refuses whatever would break that tie.
 
 In a snapshot, the first record lists the branches. Each further record holds some rows of one base. All are msgpack.
+
+Every shard has the same table, with the keys and the rows of its own slots.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from raftkv.branches.base import Base, Row, row_bytes
+from raftkv.branches.base import ROW_BYTES, Base, Row, row_bytes
 from raftkv.branches.copies import CopyMeter
 from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError
 from raftkv.serialization import encode_msgpack
+from raftkv.store.deltas import share_again
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, extensions_of, register
-from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
+from raftkv.store.placement import Placement
+from raftkv.store.slots import SLOTS, key_slot
 
 
 class BranchHeader(msgspec.Struct, array_like=True, frozen=True):
@@ -31,8 +36,9 @@ class BranchHeader(msgspec.Struct, array_like=True, frozen=True):
     database: int
     parent: int
     index: int
-    """The log entry that created the branch."""
+    """The log entry that created the branch, in this shard's log."""
     time_ms: int
+    """It is the same on all shards, so it tells a branch from the earlier ones in its database."""
 
     def __str__(self) -> str:
         return f"branch '{printable_arg(self.name)}'"
@@ -45,6 +51,17 @@ class Branch(NamedTuple):
     base: Base
 
 
+class MovedRows(msgspec.Struct, array_like=True):
+    """A record of a slot move. The first lists the source's branches, and each further one has rows of one base."""
+
+    first: int
+    last: int
+    headers: list[BranchHeader] = []
+    database: int = 0
+    rows: list[Row] = []
+
+
+decode_moved: Final = msgspec.msgpack.Decoder(MovedRows).decode
 _decode_headers: Final = msgspec.msgpack.Decoder(list[BranchHeader]).decode
 _decode_rows: Final = msgspec.msgpack.Decoder(tuple[bytes, list[Row]]).decode
 
@@ -145,7 +162,7 @@ class Branches(Extension):
     def records(self) -> Iterator[bytes]:
         yield encode_msgpack(self.headers())
         for name, branch in self.by_name.items():
-            for rows in _in_batches(branch.base):
+            for rows in _in_batches(row for _, own in branch.base.by_slot() for row in own):
                 yield encode_msgpack((name, rows))
 
     def load_record(self, record: bytes, /) -> None:
@@ -163,8 +180,8 @@ class Branches(Extension):
             raise ValueError("the table of branches is empty")
         for header in headers:
             self.check_databases(header.database, header.parent)
-            if header.name in self.by_name or header.database == header.parent or self._role(header.database):
-                raise ValueError(f"{header} does not fit the other branches")
+        check_headers(headers)
+        for header in headers:
             self.add(header)
 
     def loaded(self) -> None:
@@ -181,6 +198,50 @@ class Branches(Extension):
     def checksum(self) -> int:
         checksums = [branch.base.checksum for branch in self.by_name.values()]
         return xxh3_64_intdigest(encode_msgpack((self.headers(), checksums)))
+
+    # ------------------------------------------------------------ slot moves
+    def slot_bytes(self, slot: int, /) -> int:
+        return ROW_BYTES * sum([len(branch.base.rows_in(slot)) for branch in self.by_name.values()])
+
+    def pack_slots(self, slots: range, /) -> Iterator[bytes]:
+        records = [MovedRows(slots[0], slots[-1], self.headers())]
+        for header, base in self.by_name.values():
+            batches = _in_batches(base.moving_with(slots))
+            records += [MovedRows(slots[0], slots[-1], [], header.database, rows) for rows in batches]
+        return map(encode_msgpack, records)
+
+    @classmethod
+    def check_slots(cls, record: bytes, slots: range, placement: Placement, /) -> None:
+        moved = decode_moved(record)
+        check_headers(moved.headers)
+        is_stray = any(placement[moved.database](key) not in slots for key, _ in moved.rows)
+        if is_stray or range(moved.first, moved.last + 1) != slots:
+            raise ValueError("the base of a branch does not belong to its move")
+
+    def install_slots(self, records: Sequence[bytes], /) -> None:
+        bases, slots = {header.database: base for header, base in self.by_name.values()}, range(SLOTS)
+        for moved in map(decode_moved, records):
+            slots = range(moved.first, moved.last + 1)
+            if (base := bases.get(moved.database)) is not None:  # a restore may take slots from an older backup
+                for key, kept in moved.rows:
+                    if key not in base.rows_in(key_slot(key)):
+                        base.add(key, kept)
+        self._share_again(slots)
+
+    def drop_slots(self, slots: range, /) -> None:
+        for _, base in self.by_name.values():
+            for key, _kept in base.moving_with(slots):
+                base.remove(key)
+        self._share_again(slots)
+
+    def _share_again(self, slots: range) -> None:
+        """Keep one copy of the data that has arrived, and none of the data that has left."""
+        databases, buckets = self.keyspace.databases, self.keyspace.placement.buckets(slots)
+        for header, base in self.by_name.values():
+            for bucket in buckets:
+                share_again(databases[header.database], databases[header.parent], bucket, base.rows_in(bucket))
+            databases[header.parent].rebase_slots(buckets)
+            base.refreeze_buckets(buckets)
 
     # ------------------------------------------------------------ monitoring
     @property
@@ -228,21 +289,39 @@ def find_branch(keyspace: Keyspace, database: int, index: int) -> BranchHeader |
     return next((one for one in headers_of(keyspace) if (one.database, one.index) == (database, index)), None)
 
 
+def branch_id(keyspace: Keyspace, database: int) -> int:
+    """Return what identifies the branch in ``database`` on every shard, or 0 if there is none."""
+    if not keyspace.sharing_databases:
+        return 0
+    return next((header.time_ms for header in headers_of(keyspace) if header.database == database), 0)
+
+
+def check_headers(headers: Iterable[BranchHeader]) -> None:
+    """Raise ValueError unless the branches could have been created in this order."""
+    names, used = set[bytes](), set[int]()
+    for header in headers:
+        used.add(header.parent)
+        is_in_range = 0 <= header.database < DATABASES_MAX and 0 <= header.parent < DATABASES_MAX
+        if header.name in names or header.database in used or not is_in_range:
+            raise ValueError(f"{header} does not fit the other branches")
+        names.add(header.name)
+        used.add(header.database)
+
+
 def has_branch(keyspace: Keyspace, header: BranchHeader) -> bool:
     """Return whether a branch still exists, in constant time."""
     branches = Branches.find(keyspace)
     return branches is not None and header.name in branches.by_name and branches.by_name[header.name].header == header
 
 
-def _in_batches(base: Base) -> Iterator[list[Row]]:
+def _in_batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
     batch: list[Row] = []
     size = 0
-    for _, rows in base.by_slot():
-        for row in rows:
-            batch.append(row)
-            size += row_bytes(*row)
-            if size >= CHUNK_BYTES:
-                yield batch
-                batch, size = [], 0
+    for row in rows:
+        batch.append(row)
+        size += row_bytes(*row)
+        if size >= CHUNK_BYTES:
+            yield batch
+            batch, size = [], 0
     if batch:
         yield batch

@@ -12,7 +12,7 @@ from raftkv.client.block_timeouts import blocking_timeout_s
 from raftkv.client.command_table import REFUSED_BY_ONE_SHARD
 from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
 from raftkv.client.errors import ResponseError, typed_error
-from raftkv.client.kinds import DROPS, ORDINARY, REVERT, SPANNING, full_name, kind_of, sets_eviction_policy
+from raftkv.client.kinds import CHANGE_ALL_SHARDS, ORDINARY, REVERT, SPANNING, full_name, kind_of, sets_eviction_policy
 from raftkv.client.policy import DEADLINE_S, Options, Policy
 from raftkv.client.requests import Request, RequestKind
 from raftkv.client.tls import TlsArguments
@@ -81,7 +81,9 @@ def single_request(words: Sequence[Word]) -> Request:
         return Request([argv], ORDINARY[name])
     request = Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv))
     request.spans_shards, request.is_refused_by_one_shard = full_name(argv) in SPANNING, name in REFUSED_BY_ONE_SHARD
-    request.whole_keyspace = (name == REVERT and not request.slots) or name in DROPS or sets_eviction_policy(argv)
+    request.whole_keyspace = (
+        (name == REVERT and not request.slots) or name in CHANGE_ALL_SHARDS or sets_eviction_policy(argv)
+    )
     return request
 
 

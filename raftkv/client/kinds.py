@@ -39,12 +39,15 @@ KILLS: Final = frozenset({b"SCRIPT|KILL", b"FUNCTION|KILL"})
 """They count as reads, because the log entry of a session would wait behind the script."""
 REVERT: Final = b"HISTORY.REVERT"
 """It needs all shards if it names a prefix instead of a key."""
-DROPS: Final = frozenset({b"FT.DROP", b"FT.DROPINDEX"})
-"""They may delete keys on all shards."""
+CHANGE_ALL_SHARDS: Final = _names("FT.DROP FT.DROPINDEX BRANCH.CREATE BRANCH.MERGE BRANCH.DROP")
+"""They may change keys on all shards."""
 ORDINARY: Final = {
     name: kind
     for name, kind in _KINDS.items()
-    if name not in BLOCKING and name not in SPANNING and name not in _CONTAINERS and name not in {REVERT, *DROPS}
+    if name not in BLOCKING
+    and name not in SPANNING
+    and name not in _CONTAINERS
+    and name not in {REVERT, *CHANGE_ALL_SHARDS}
 }
 """The kinds of the commands that neither block nor span shards."""
 

@@ -1,8 +1,8 @@
 """Guards the commands that change scripts, functions, index definitions or rules, which all shards of a cluster share.
 
 In a sharded cluster, such a command runs only as an order of shard 0 (:mod:`raftkv.machine.catalog`). Anywhere else in a
-log, it would change one shard alone, so it is refused. Commands that change both keys and indexes are the exception: they
-run on all shards as one transaction.
+log, it would change one shard alone, so it is refused. Commands that change keys too, such as those for branches, are the
+exception: they run on all shards as one transaction.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final, Protocol, TypeAlias
 
-from raftkv.errors import LimitError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
+from raftkv.versions import LATEST
 
 Handler: TypeAlias = Callable[[Any, list[bytes]], Reply]
 _UNGUARDED: Final[dict[Handler, Handler]] = {}
 _DROPS: Final = frozenset({"FT.DROP", "FT.DROPINDEX"})
+_OF_BRANCHES: Final = frozenset({"BRANCH.CREATE", "BRANCH.MERGE", "BRANCH.DROP"})
 
 
 class _Declared(Protocol):
@@ -46,8 +48,20 @@ def guarded_handler(command: _Declared) -> Handler:
         ctx.keyspace.save_catalog(ctx.db_index)
         return handler(ctx, argv)
 
-    _UNGUARDED[guarded] = handler
-    return guarded
+    @wraps(handler)
+    def on_all_or_none(ctx: Any, argv: list[bytes]) -> Reply:
+        if ctx.keyspace.slot_states is None or not changes_branches(command, ctx.version):
+            return handler(ctx, argv)
+        if ctx.before_redefining is None:  # it is not the part of a transaction across shards
+            raise not_alone_error(command)
+        try:
+            return handler(ctx, argv)
+        except CommandError as error:  # an ordinary error would not keep the other shards from committing
+            raise RefusedError(error.message, code=error.code) from None
+
+    chosen = on_all_or_none if changes_branches(command) else guarded
+    _UNGUARDED[chosen] = handler
+    return chosen
 
 
 @versioned
@@ -63,6 +77,17 @@ def cluster_wide_handler(command: _Declared) -> Handler | None:
 def deletes_documents(command: _Declared, argv: list[bytes]) -> bool:
     """Return whether a call of a cluster-wide command also deletes keys, which may be on any shard."""
     return command.full_name in _DROPS and command.key_prefixes is not None and bool(command.key_prefixes(argv))
+
+
+@versioned
+def changes_branches(command: _Declared, _version: int = LATEST) -> bool:
+    """Return whether a command creates, merges or drops a branch on all shards."""
+    return command.full_name in _OF_BRANCHES
+
+
+def needs_transaction(command: _Declared, argv: list[bytes], version: int = LATEST) -> bool:
+    """Return whether a call of a cluster-wide command runs on all shards, instead of on shard 0."""
+    return command.function in _UNGUARDED and (deletes_documents(command, argv) or changes_branches(command, version))
 
 
 @versioned

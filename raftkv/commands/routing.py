@@ -49,8 +49,6 @@ class Route(Enum):
     """It goes to the shard that holds the eventual databases."""
     WRAPPED = auto()
     """It goes where the command that it wraps goes."""
-    UNSHARDED = auto()
-    """Its handler refuses it in a sharded cluster."""
     REFUSED = auto()
     """It works on the client port of a shard, but not through the proxy."""
 
@@ -152,7 +150,6 @@ BUSY_SHARD: Final = Routing(Route.ALL_SHARDS, Merge.ONE_SUCCEEDED)
 """The routing of a kill. In a transaction, which never runs beside a script, any one shard answers it."""
 CATALOG: Final = Routing(Route.CATALOG)
 EVENTUAL: Final = Routing(Route.EVENTUAL)
-UNSHARDED: Final = Routing(Route.UNSHARDED)
 CLIENT_PORT_ONLY: Final = Routing(
     Route.REFUSED, remedy="it would show only one shard; connect to the client port of each"
 )

@@ -13,6 +13,7 @@ from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.slots import PlacedPrefixes, SlotOf, slot_function
 from raftkv.rules import versioned
+from raftkv.store.extensions import copied_databases
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
 from raftkv.versions import LATEST
@@ -121,6 +122,10 @@ def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
         raise LimitError(f"{command.name} cannot run in a script while transactions across shards hold locks")
     if keyspace.rebalancing and command is not None and writes_all_shards(command):
         raise LimitError(f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code)
+    if command is not None and command.removes is Removes.ALL_DATABASES and copied_databases(keyspace):
+        raise LimitError(
+            f"{command.name} would drop the branches on this shard alone; send it to the proxy port, or drop them first"
+        )
 
 
 def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: int | None, database: int) -> None:

@@ -22,7 +22,9 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import RestrictedCaller, unwrap_script
 from raftkv.access.users import User
-from raftkv.commands.cluster_wide import cluster_wide_handler
+from raftkv.branches.shards import adopt_branches, shared_headers
+from raftkv.branches.table import BranchHeader, check_headers, headers_of
+from raftkv.commands.cluster_wide import changes_branches, cluster_wide_handler
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.scripts.runtime import digest_of, get_runtime
 from raftkv.documents.paths import parse_index_path
@@ -138,10 +140,14 @@ class Version11Copy(Version10Copy, frozen=True, tag=True):
 
 
 class TablesCopy(Version11Copy, frozen=True, tag=True):
-    """A copy that also sets the plugins, of which any other full copy has none."""
+    """A copy that also sets the plugins and the branches, of which any other full copy has none."""
 
     plugins: dict[bytes, Plugin | None] = {}
     """Those that the base has too are None, because modules are large."""
+    branches: list[BranchHeader] = []
+
+    def __post_init__(self) -> None:
+        check_headers(self.branches)
 
 
 AnyCopy: TypeAlias = Copy | ExtendedCopy | Version10Copy | Version11Copy | TablesCopy
@@ -175,6 +181,7 @@ class Content(NamedTuple):
     extensions: dict[bytes, bytes]
     settings: dict[str, Setting]
     plugins: dict[bytes, Plugin]
+    branches: list[BranchHeader]
     needs_version_10: bool = False
 
     def orders_after(self, base: Content | None) -> Iterator[AddScripts | Copy]:
@@ -192,9 +199,12 @@ class Content(NamedTuple):
         if piece or known is None:
             yield AddScripts(self.generation, piece)
         copy, old_plugins = self._copy_after(base), {} if base is None else base.plugins
-        if self.plugins != old_plugins:
+        if self.plugins != old_plugins or self.branches != ([] if base is None else base.branches):
             plugins = {name: None if old_plugins.get(name) == item else item for name, item in self.plugins.items()}
-            yield TablesCopy(**asdict(copy), extensions=self.extensions, settings=self.settings, plugins=plugins)
+            fields = asdict(copy) | {"indexes": self.indexes}  # each shard has added or dropped those of the branches
+            yield TablesCopy(
+                **fields, extensions=self.extensions, settings=self.settings, plugins=plugins, branches=self.branches
+            )
             return
         if self.settings != ({} if base is None else base.settings):
             yield Version11Copy(**asdict(copy), extensions=self.extensions, settings=self.settings)
@@ -297,6 +307,7 @@ class Catalog:
             shared_definitions(keyspace),
             self._host.settings.table,
             {**self._host.plugins.by_name},
+            shared_headers(keyspace),
             has_version_10_schema(keyspace) or History.find(keyspace) is not None,
         )
 
@@ -331,15 +342,15 @@ class Catalog:
     def _in_transaction(self, context: Context) -> Iterator[None]:
         """Let a part of a transaction across shards drop or move indexes, as its commands would on a node.
 
-        On shard 0, that makes a new revision. Another shard then returns to the definitions of its own revision until
-        the copy arrives, because a copy may hold only the differences from that.
+        On shard 0, that makes a new revision, as does a change of the branches. Another shard returns to the indexes of its
+        own revision until the copy arrives, because a copy may hold only the differences from that.
         """
         keyspace, before = context.keyspace, list[list[AnyDefinition]]()
 
         def remember() -> None:
             before[:] = before or _indexes_of(keyspace)
 
-        context.before_redefining = remember
+        context.before_redefining, branches = remember, headers_of(keyspace)
         try:
             yield
         finally:
@@ -347,7 +358,9 @@ class Catalog:
         if before and self._host.shards.number:
             for database, wanted in zip(keyspace.databases, before, strict=False):
                 _set_indexes(keyspace, database, wanted)
-        elif before and before != _indexes_of(keyspace):
+        elif (before and before != _indexes_of(keyspace)) or (
+            branches != headers_of(keyspace) and not self._host.shards.number
+        ):
             self._state.changes += 1
 
     @versioned
@@ -365,7 +378,7 @@ class Catalog:
         argv, state, library = unwrap_script(order.argv or [b""]), self._state, context.keyspace.library
         command = lookup(argv)
         handler = cluster_wide_handler(command)
-        if handler is None:
+        if handler is None or changes_branches(command):
             raise CommandError(f"{command.full_name} is not a cluster-wide command")
         version = min(context.version, V9) if order.as_version_9 else context.version
         _check_command(command, context.version, version)
@@ -440,6 +453,8 @@ class Catalog:
     @versioned
     def _copy(self, context: Context, order: Copy) -> None:
         keyspace = context.keyspace
+        if isinstance(order, TablesCopy) or order.base is None:
+            adopt_branches(context, order.branches if isinstance(order, TablesCopy) else ())
         if isinstance(order, ExtendedCopy):
             if isinstance(order, Version10Copy):
                 keyspace.grow(len(order.indexes or ()))

@@ -45,7 +45,8 @@ class BranchClients:
         """Compare the branches with those of the last call. This runs during apply, and never raises."""
         before, self._known = self._known, headers_of(self._machine.keyspace)
         dropped = {header.database: f"{header} was dropped" for header in before if header not in self._known}
-        if not dropped or not self._is_live():
+        created = {header.database for header in self._known if header not in before}
+        if not (dropped or created) or not self._is_live():
             return
         for database, reason in dropped.items():
             self._on_dropped(database, reason)
@@ -57,6 +58,7 @@ class BranchClients:
             if client.db in dropped:
                 client.deselected = dropped[client.db]
                 client.transaction_failed |= client.transaction is not None
+            if client.db in dropped or client.db in created:
                 client.refresh_dispatch()
 
     def fence(self, requests: list[PendingRequest]) -> list[PendingRequest]:

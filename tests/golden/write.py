@@ -358,11 +358,19 @@ def write_shard_orders(path: Path) -> None:
 
 def write_history_orders(path: Path) -> None:
     """Write the orders with which a new shard gets a history rule, and a slot with the versions of its key."""
+    _write_move(path, V10, [plain_group(line.split()) for line in (b"HISTORY.KEEP a", b"SET a 1", b"SET a 2")])
+
+
+def write_branch_orders(path: Path) -> None:
+    """Write the orders with which a new shard gets a branch, and a slot with a key that the branch has written."""
+    *writes, last = (plain_group(line.split()) for line in (b"SET a 1", b"BRANCH.CREATE b", b"SET a 2"))
+    _write_move(path, V11, [*writes, last._replace(database=15)])
+
+
+def _write_move(path: Path, version: int, writes: list[Group]) -> None:
     directory, source, slot = Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))), StateMachine(), key_slot(b"a")
-    lines = (b"HISTORY.KEEP a", b"SET a 1", b"SET a 2")
-    steps = [*(plain_group(line.split()) for line in lines), orders.order_group(orders.Enlist(0, directory))]
-    for index, group in enumerate(steps, 1):
-        source.apply(index, header(STAMP_MS + index, V10) + encode_group(group))
+    for index, group in enumerate([*writes, orders.order_group(orders.Enlist(0, directory))], 1):
+        source.apply(index, header(STAMP_MS + index, version) + encode_group(group))
     (part,) = pack_slots(source, slot, slot)
     groups = [
         orders.order_group(orders.Enlist(1, directory)),
@@ -370,7 +378,7 @@ def write_history_orders(path: Path) -> None:
         orders.order_group(orders.Stage(0, 7, slot, slot, 0, part)),
         orders.order_group(orders.Take(0, 7, slot, slot, 1, STAMP_MS + 9, 1)),
     ]
-    path.write_bytes(header(STAMP_MS + 9, V10) + b"".join(map(encode_group, groups)))
+    path.write_bytes(header(STAMP_MS + 9, version) + b"".join(map(encode_group, groups)))
 
 
 def transaction_entry(version: int = V10) -> bytes:
@@ -1122,6 +1130,16 @@ def write_session_runs(path: Path) -> None:
     path.write_bytes(header(STAMP_MS, V11) + b"".join(encode_group(catalog.catalog_group(order)) for order in runs))
 
 
+def write_plugin_orders(path: Path) -> None:
+    machine, change = StateMachine(), catalog.ChangePlugins([b"ADD", b"p", b"module", b"f"], b"request")
+    for index, group in enumerate(
+        (orders.order_group(orders.Enlist(0, Directory())), catalog.catalog_group(change)), 1
+    ):
+        machine.apply(index, header(STAMP_MS, V11) + encode_group(group))
+    sent = change, *machine.catalog.content().orders_after(None)
+    path.write_bytes(header(STAMP_MS, V11) + b"".join(encode_group(catalog.catalog_group(order)) for order in sent))
+
+
 def write_settings_orders(path: Path) -> None:
     change = configure_group({"notify_keyspace_events": "KEA", "maxmemory_policy": "allkeys-lru"})
     machine = StateMachine()
@@ -1138,7 +1156,7 @@ def read_catalog_orders(path: Path) -> Any:
         machine.apply(1, header(STAMP_MS, V7) + encode_group(orders.order_group(orders.Enlist(number, Directory()))))
         machine.apply(2, path.read_bytes())
         content = machine.catalog.content()._asdict() | {"scripts": [*machine.keyspace.library.scripts.values()]}
-        for added in ("needs_version_10", "plugins"):
+        for added in ("needs_version_10", "plugins", "branches"):
             if not content[added]:
                 del content[added]
         if not content["settings"]:
@@ -1320,6 +1338,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V10}-search", lambda path: write_extended_copy(path, search_machine())
     yield f"catalog-{V11}", write_settings_orders
     yield f"catalog-{V11}-run", write_session_runs
+    yield f"catalog-{V11}-plugins", write_plugin_orders
+    yield f"orders-{V11}-branches", write_branch_orders
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     piloted = founded.changed(SetDesired((("n1", "h1:1"), ("n4", "h4:4")))).changed(Permit("n2", "boot"))

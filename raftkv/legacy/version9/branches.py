@@ -37,9 +37,9 @@ def _plan_without_step_limit(newer: Rule, *args: object, **_options: bool) -> An
 
 
 @amends(creation._highest_unused)
-def _highest_unused(newer: Rule, ctx: Context) -> Any:
+def _highest_unused(newer: Rule, ctx: Context, below: int) -> Any:
     try:
-        return newer(ctx)
+        return newer(ctx, below)
     except CommandError:
         raise CommandError(
             "no database is free for another branch; remove a branch with BRANCH.DROP, or empty a database"

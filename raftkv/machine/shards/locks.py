@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
-from raftkv.commands.cluster_wide import deletes_documents
+from raftkv.commands.cluster_wide import needs_transaction
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import (
     data_command,
@@ -82,7 +82,7 @@ def claim_of(
         if uses_only_first_key(command := data_command(argv, version)):
             claimed[argv[0]] = argv
         if command is not None and (
-            writes_all_shards(command) or writes_prefix(command, argv) or deletes_documents(command, argv)
+            writes_all_shards(command) or writes_prefix(command, argv) or needs_transaction(command, argv, version)
         ):
             return EVERYTHING
         try:

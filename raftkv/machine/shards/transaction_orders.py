@@ -37,6 +37,7 @@ HOOKS_RAN: Final = b"(HOOKS)"
 RESTORE use :mod:`.staged_values`. Its arguments are the checksum of those hooks, and their failures. In an open round, its
 reply lists for each command the keys with hooks that it has changed.
 """
+IN_BRANCH: Final = b"BRANCH"
 DESPITE_OOM: Final = b"DESPITEOOM"
 """Admits a part although memory is full, as Redis admits the writes of a script that has begun to write."""
 _ANY_SIZE: Final = 2**62
@@ -254,11 +255,16 @@ def as_stored(item: TransactionOrder | Decision) -> object:
     return (Decide.__name__, *fields) if isinstance(item, Decide) else fields
 
 
-def transaction_group(order: TransactionOrder, allowance: int = 0, *, despite_oom: bool = False) -> Group:
-    """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given."""
-    if despite_oom or isinstance(order, Stage) or (isinstance(order, Prepare) and order.round == OPEN):
+def transaction_group(
+    order: TransactionOrder, allowance: int = 0, *, despite_oom: bool = False, branch: int = 0
+) -> Group:
+    """Build the log record of an order, whose replies may take ``allowance`` bytes if that is given. With
+    ``branch``, the order is refused unless the database of its part still holds the branch with that ID.
+    """
+    if despite_oom or branch or isinstance(order, Stage) or (isinstance(order, Prepare) and order.round == OPEN):
         allowance = allowance or _ANY_SIZE  # with one, it needs cluster version 11
     options = [b"%d" % allowance, *[DESPITE_OOM] * despite_oom] if allowance else []
+    options += [IN_BRANCH, b"%d" % branch] if branch else []
     return control_group(TRANSACTIONS, encode_msgpack(as_stored(order)), *options)
 
 

@@ -20,6 +20,8 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import unwrap_script
+from raftkv.branches.shards import check_branch, is_dropped
+from raftkv.branches.table import branch_id
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
 from raftkv.commands.effects import Cause, Effect, with_causes
@@ -212,10 +214,13 @@ class TransactionState:
         return self._host.shards.directory_number is not None
 
     def apply(self, context: Context, args: Argv) -> bytes:
+        args, branch = (args[:-2], parse_int(args[-1])) if args[-2:-1] == [orders.IN_BRANCH] else (args, 0)
         despite_oom = args[2:] == [orders.DESPITE_OOM]
         order = orders.decode_order(args[0] if len(args) in {1, 2} or despite_oom else b"")
         if not self._can_take_part(context):
             raise CommandError("a transaction across slots needs a shard of cluster version 10; upgrade this shard")
+        if branch and isinstance(order, orders.Prepare | orders.Decide):
+            check_branch(context.keyspace, order.part.database, branch)
         try:
             memory = _memory_not_full(context, self._host.runner) if despite_oom else nullcontext()
             with memory, self.around_order(context):
@@ -525,6 +530,8 @@ class TransactionState:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
             if trial is not None:
                 trial.forget_replies()
+        waiting = prepared.put_backs if (prepared := self.prepared.get(order.id)) else []
+        branches = {database: branch_id(context.keyspace, database) for database, _ in waiting} if waiting else {}
         found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=out_of_memory)
         if isinstance(found, CommandError) and isinstance(order, orders.Prepare):
             if _affects_writes(context, part):
@@ -543,6 +550,10 @@ class TransactionState:
         if exceeds(found, REPLY_BYTES_MAX):
             found = _without_large_replies(context, part, found)
         replies = [bytes(encode(reply, order.proto)) for reply in found]  # msgpack refuses Raw
+        if branches:  # an undelivered element does not return to a branch that the part has dropped
+            waiting[:] = [
+                item for item in waiting if not is_dropped(context.keyspace, item[0], branches.get(item[0], 0))
+            ]
         self._end(context, order.id, replies)
         runner.growth.settle(context, part.commands)
         if runner.serve_blocked is not None:

@@ -151,6 +151,8 @@ class Client:
     db: int = 0
     deselected: str = ""
     """Why the client may not use ``db`` until its next SELECT: the branch that it chose does not exist. Usually empty."""
+    branch: int = 0
+    """The ID of the branch in ``db``, which other shards check. It stays while the client is deselected."""
     eventual: bool = False
     """Whether the selected database is an eventual (CRDT) database."""
     lib_name: str = ""

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import mark_proxied
-from raftkv.commands.cluster_wide import deletes_documents
+from raftkv.commands.cluster_wide import needs_transaction
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import reads_all_shards, writes_all_shards, writes_prefix
 from raftkv.commands.sorting import reads_other_slots
@@ -62,6 +62,7 @@ def transact(
     proto: int,
     commands: Sequence[Argv],
     *,
+    branch: int = 0,
     is_multi: bool = False,
     watches: tuple[Watch, ...] = (),
     session: SessionRequest | None = None,
@@ -72,7 +73,7 @@ def transact(
 ) -> asyncio.Future[bytes]:
     """Run authorized commands atomically, and return the encoded reply. A disconnect does not interrupt them."""
     return node.shards.transact(
-        transaction_of(node, user, database, proto)._replace(
+        transaction_of(node, user, database, proto, branch)._replace(
             commands=[*map(mark_proxied, commands)],
             is_multi=is_multi,
             watches=watches,
@@ -85,12 +86,13 @@ def transact(
     )
 
 
-def transaction_of(node: ConnectionHost, user: str, database: int, proto: int) -> Transaction:
+def transaction_of(node: ConnectionHost, user: str, database: int, proto: int, branch: int) -> Transaction:
     """Return a user's transaction, still without commands."""
     return Transaction(
         database,
         [],
         3 if proto == 3 else 2,
+        branch=branch,
         caller=caller_of(node, user),
         timeout_s=node.settings.request_timeout_ms / 1000,
         script_limit_s=node.settings.script_time_limit_s,
@@ -100,10 +102,11 @@ def transaction_of(node: ConnectionHost, user: str, database: int, proto: int) -
 async def run_cluster_wide(
     connection: Connection, resolved: ResolvedCommand, session: SessionRequest | None = None
 ) -> Reply:
-    """Run a command that changes every shard: on shard 0 (:mod:`raftkv.server.catalog`), unless it deletes keys too."""
+    """Run a command that changes every shard: on shard 0 (:mod:`raftkv.server.catalog`), unless it changes keys too."""
     node, client = connection.node, connection.client
-    if deletes_documents(resolved.command, resolved.argv):
-        return Raw(await transact(node, client.user, client.db, client.proto, [resolved.argv], session=session))
+    if needs_transaction(resolved.command, resolved.argv):
+        commands, branch = [resolved.argv], client.branch if resolved.command.uses_database else 0
+        return Raw(await transact(node, client.user, client.db, client.proto, commands, branch=branch, session=session))
     is_strict = not connection.redirects or client.whole_keyspace or session is not None  # so it is no cluster client
     return await node.catalog.run(client.db, resolved.authorized, is_strict=is_strict, session=session)
 
@@ -145,7 +148,16 @@ def exec_across_slots(
     if monitors.clients:
         monitors.submitted(client, sent)
     pending = transact(
-        node, client.user, database, client.proto, commands, is_multi=True, watches=watches, session=session, once=once
+        node,
+        client.user,
+        database,
+        client.proto,
+        commands,
+        branch=client.branch,
+        is_multi=True,
+        watches=watches,
+        session=session,
+        once=once,
     )
 
     async def finish() -> Reply:

@@ -22,6 +22,7 @@ from operator import itemgetter
 from typing import Final, TypeAlias
 
 from raftkv.access.scripts import ask_for_reads, no_rights_error
+from raftkv.branches.table import branch_id
 from raftkv.commands.registry import TABLE, Argv, lookup
 from raftkv.commands.slots import slots_of
 from raftkv.errors import AuthError, RaftKVError
@@ -114,6 +115,8 @@ class Dispatcher:
         """
         connection, node, client, eventual = self.connection, self.node, self.client, self.node.eventual
         client.eventual = eventual is not None and client.db in eventual
+        if (client.branch or node.machine.keyspace.sharing_databases) and not client.deselected:
+            client.branch = branch_id(node.machine.keyspace, client.db)
         if eventual is not None and client.eventual:
             connection.reader = connection.writer = eventual
         else:

@@ -104,7 +104,16 @@ class TransactionRows:
             alone: list[CommandBatch] = []
             _add_row(alone, connection, sent, encode([GROUP], 2))
             batch = BatchWithGroups(alone[0], node.settings.client_output_buffer_limit, node.metrics)
-            pending = transact(node, client.user, client.db, client.proto, commands, is_multi=True, watches=watches)
+            pending = transact(
+                node,
+                client.user,
+                client.db,
+                client.proto,
+                commands,
+                branch=client.branch,
+                is_multi=True,
+                watches=watches,
+            )
             pending.add_done_callback(partial(_coordinated, connection, batch))
         return True
 

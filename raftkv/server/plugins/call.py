@@ -161,7 +161,8 @@ class Attempt:
         return [Watch(0, WatchedKey(database, key, index)) for key in dict.fromkeys(keys)]
 
     def _transaction(self, commands: list[Argv]) -> Transaction:
-        return Transaction(self._client.db, commands, timeout_s=self._node.settings.request_timeout_ms / 1000)
+        timeout_s = self._node.settings.request_timeout_ms / 1000
+        return Transaction(self._client.db, commands, timeout_s=timeout_s, branch=self._client.branch)
 
     async def commit(self, failure: RaftKVError | None) -> Raw | RaftKVError | None:
         """Commit the run's writes, or none if it ended with ``failure``. Return the reply to the call, or None after a

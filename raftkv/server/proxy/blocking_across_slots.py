@@ -12,10 +12,11 @@ import asyncio
 from functools import cached_property
 from typing import Final
 
+from raftkv.branches.shards import is_dropped
 from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
 from raftkv.commands.scripts.script_slot import needs_other_slots
-from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError
 from raftkv.machine.blocked_clients import NO_LOCK
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.machine.shards.transaction_orders import KEEP_MS
@@ -79,6 +80,8 @@ class BlockedAcrossSlots(BlockedCommand):
                 return reply
             was_empty |= reply is not None
             is_woken = not self._is_over and await self._wait(argv)
+            if is_dropped(self._router.node.machine.keyspace, self._sender.context.db, self._sender.context.branch):
+                return encode(CommandError("the branch was dropped", code="UNBLOCKED"), 2)
             if not is_woken and (was_empty or self._is_ending):
                 return nil
 
@@ -164,7 +167,9 @@ class BlockedAcrossSlots(BlockedCommand):
         """Run the command as a transaction, which does not wait."""
         user, context = self._sender.user, self._sender.context
         extra_s = OUTCOME_S if self._resolved.command.write else 0
-        return await transact(self._router.node, user, context.db, context.proto, [argv], outcome_timeout_s=extra_s)
+        return await transact(
+            self._router.node, user, context.db, context.proto, [argv], branch=context.branch, outcome_timeout_s=extra_s
+        )
 
     async def _put_back(self, undo: list[Argv], version: int) -> None:
         if len({self._slot_of(step[1]) for step in undo}) == 1:
@@ -192,9 +197,11 @@ class BlockedAcrossSlots(BlockedCommand):
 
     async def _wait(self, argv: Argv) -> bool:
         """Return whether a key may serve the command, or False if it has timed out or was unblocked."""
-        shards, now = self._router.node.shards, self._loop.time()
+        shards, context, now = self._router.node.shards, self._sender.context, self._loop.time()
         timeout_s = None if self._deadline is None else self._deadline - now
-        waiting = self._waiting = shards.wait_until_ready(self._sender.context.db, argv, timeout_s, now - self._began)
+        waiting = self._waiting = shards.wait_until_ready(
+            context.db, argv, timeout_s, now - self._began, context.branch
+        )
         try:
             await asyncio.wait([waiting])
             return not self._is_ending and waiting.result()

@@ -100,6 +100,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether a session's pipeline is to stop at a command that is refused, so that no later one overtakes it."""
     lock: bytes = b""
     """The lock of a pop that has other keys before its own (:mod:`raftkv.server.proxy.first_key`)."""
+    branch: int = 0
+    """The ID of the branch in ``db``. The proxy's node may not know yet that it has been dropped."""
 
     def reply_bytes_max(self, limit: int, clients_limit: float) -> int:
         """Return the limit for the replies of an exchange, given those for one client and for all."""
@@ -114,6 +116,8 @@ class Sender(msgspec.Struct, frozen=True):
 
     def but(self, **changes: object) -> Sender:
         """Return this sender with some fields of the context changed."""
+        if changes.get("db", self.context.db) != self.context.db:
+            changes["branch"] = 0
         return Sender(self.user, msgspec.structs.replace(self.context, **changes))
 
 
@@ -124,7 +128,10 @@ def sender_of(client: Client, consistency: Consistency) -> Sender:
     """Return the client's current state."""
     is_tracked = client.tracking is not None
     return Sender(
-        client.user, Context(client.db, client.proto, consistency, client.name, client.address, tracked=is_tracked)
+        client.user,
+        Context(
+            client.db, client.proto, consistency, client.name, client.address, tracked=is_tracked, branch=client.branch
+        ),
     )
 
 

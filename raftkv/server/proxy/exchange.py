@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
-from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import NO_DATABASE, BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import split_replies
 from raftkv.machine.results import NOT_RUN
 from raftkv.machine.sessions import SessionError
@@ -243,7 +243,8 @@ class Exchange(Delivery):
         if self.is_patient and self.in_doubt and self._session is not None:
             patience_s = max(patience_s, self._session.ttl_s)  # giving up could lose an element
         self._failures += 1
-        if self._failures > 1 and node.now >= self._began + patience_s:
+        has_lost_branch = error.message.endswith(NO_DATABASE)  # no later attempt can succeed
+        if has_lost_branch or (self._failures > 1 and node.now >= self._began + patience_s):
             hides_doubt = self.in_doubt and error.definite
             self._end(b"", self._lost(f"its last error was {error.code}") if hides_doubt else error)
 

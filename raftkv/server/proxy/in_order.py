@@ -279,7 +279,14 @@ async def across_slots(
     await router.scripts.share(commands)
     try:
         return await transact(
-            node, sender.user, context.db, context.proto, commands, is_multi=is_multi, has_left_slots=has_left_slots
+            node,
+            sender.user,
+            context.db,
+            context.proto,
+            commands,
+            branch=context.branch,
+            is_multi=is_multi,
+            has_left_slots=has_left_slots,
         )
     except RaftKVError as error:
         return encode(error, 2)

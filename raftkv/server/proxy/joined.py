@@ -27,7 +27,8 @@ class Joiner:
     def __init__(self, router: Router, sender: Sender, done: Callable[[], None], *, writes: bool) -> None:
         """``done`` is called after a row has been completed."""
         self._router, self._sender, self._done, self._writes = router, sender, done, writes
-        self._template = transaction_of(router.node, sender.user, sender.context.db, sender.context.proto)
+        context = sender.context
+        self._template = transaction_of(router.node, sender.user, context.db, context.proto, context.branch)
         self._started = router.node.clock.monotonic()
 
     def add_pipeline(self, row: PendingRequest) -> None:

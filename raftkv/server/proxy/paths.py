@@ -117,10 +117,11 @@ class Lanes:
 
     def __init__(self, node: ConnectionHost) -> None:
         self._node = node
-        self._lanes: dict[tuple[str, Consistency, int, int], _Lane] = {}
+        self._lanes: dict[tuple[str, int, Consistency, int, int], _Lane] = {}
 
-    def get(self, user: str, consistency: Consistency, database: int, proto: int) -> _Lane:
-        if (lane := self._lanes.get(name := (user, consistency, database, proto))) is None:
+    def get(self, sender: Sender, consistency: Consistency, database: int, proto: int) -> _Lane:
+        name = sender.user, sender.context.branch, consistency, database, proto
+        if (lane := self._lanes.get(name)) is None:
             if len(self._lanes) >= LANES_MAX:
                 self._lanes.clear()
             lane = self._lanes[name] = _Lane((database, proto), defaultdict(partial(_BatchQueue, self._node)))
@@ -156,7 +157,7 @@ class ShardPaths:
 
     def lane(self, database: int, proto: int) -> Lane:
         self.is_used = True
-        return self._lanes.get(self.sender.user, self.consistency, database, proto).key
+        return self._lanes.get(self.sender, self.consistency, database, proto).key
 
     def add(self, request: PendingRequest) -> None:
         if request.group is None:
@@ -175,7 +176,7 @@ class ShardPaths:
     def _start(self, request: PendingRequest, *, writes: bool) -> None:
         self.is_used = True
         if isinstance(request, SharedBatch) and request.is_shared:  # none of its clients has anything else in flight
-            lane = self._lanes.get(self.sender.user, self.consistency, request.database, request.proto)
+            lane = self._lanes.get(self.sender, self.consistency, request.database, request.proto)
             may_be_grouped = all(name.upper() in WORDS_PER_KEY for name in request.counts or (b"",))
             for shard, batch in by_shard(self._router, request):
                 if shard is None and may_be_grouped and batch is request:  # groups have their own queues

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.access.scripts import AS, ask_for_reads, mark_proxied
+from raftkv.branches.shards import is_dropped
 from raftkv.commands.nested_groups import GROUP
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError
@@ -108,6 +109,9 @@ class UpstreamReceiver(Dispatcher):
 
     def commands_in(self, data: bytes) -> bytes:
         """Act on what precedes the commands in ``data``, and return the commands."""
+        if self.client.deselected and self._has_branch(self._announced):  # the next client may have the same context
+            self.client.deselected = ""
+            self.connection.select_paths()
         if not self._frame and (self.connection.parser.buffered or data.startswith(b"*")):
             return data
         if self._frame:
@@ -156,9 +160,13 @@ class UpstreamReceiver(Dispatcher):
         self._pool.heartbeats.unwatch(self._proxy.run_id, self._withdraw)
         self._pool.missing_receipts.on_closed(self._proxy, self.node.blocked_clients, self.client.id)
 
+    def _has_branch(self, context: Context) -> bool:
+        return not is_dropped(self.node.machine.keyspace, context.db, context.branch)
+
     def _enter_context(self, context: Context) -> None:
         client, relay = self.client, self.connection.relay
         client.db, client.proto, client.name, client.address = context.db, context.proto, context.name, context.address
+        client.deselected = "" if self._has_branch(context) else "the branch was dropped"
         # The index of "at least" belongs to the log of the proxy's own shard, which it reaches without a tunnel.
         is_foreign = context.consistency.mode == "at least" and relay is not None and relay.stream is not None
         client.consistency = LINEARIZABLE if is_foreign or context.consistency == LINEARIZABLE else context.consistency

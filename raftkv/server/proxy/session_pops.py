@@ -67,5 +67,7 @@ async def _wait(connection: Connection, argv: Argv, wait_ms: int | None) -> byte
     find = partial(find_first_key, node, client.user, client.db, argv)
     if (key := await find()) is not None or wait_ms is None:
         return key
-    is_ready = await node.shards.wait_until_ready(client.db, argv, wait_ms / 1000 if wait_ms else None)
+    is_ready = await node.shards.wait_until_ready(
+        client.db, argv, wait_ms / 1000 if wait_ms else None, 0, client.branch
+    )
     return await find() if is_ready else None

@@ -172,7 +172,7 @@ async def _scan(
 
 
 def _shortest_page(pages: list[Any]) -> Reply:
-    """Merge all shards' pages of SCHEMA.SCAN, up to where the first has stopped. That may be within a slot."""
+    """Merge all shards' pages of SCHEMA.SCAN or BRANCH.DIFF, up to where the first has stopped, even within a slot."""
     cursors = [int(cursor) for cursor, _ in pages]
     end, within = min(((cursor % SLOTS, cursor // SLOTS) for cursor in cursors if cursor), default=(SLOTS, 0))
     items = [item for _, page in pages for item in page if _slot_of(item) < end + bool(within)]
@@ -315,7 +315,8 @@ async def _token(_routing: Routing, router: Router, sender: Sender, argv: Argv) 
 # ------------------------------------------------------------------ writes
 async def _write_all(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
     """Run a write on all shards as one transaction, if they all have cluster version 10."""
-    reply = await transact(router.node, sender.user, sender.context.db, sender.context.proto, [argv])
+    context = sender.context
+    reply = await transact(router.node, sender.user, context.db, context.proto, [argv], branch=context.branch)
     return await _write_each(router, sender, argv) if reply.startswith(_TOO_OLD) else Raw(reply)
 
 

@@ -60,7 +60,9 @@ def needs_shard(queue: list[ResolvedCommand]) -> bool:
 
 def check_queued(command: Command, *, eventual: bool) -> None:
     """Raise CommandError for a command that no transaction can hold."""
-    if (name := command.full_name) in {"SSUBSCRIBE", "SUNSUBSCRIBE"} or (name == "SCHEMA.SCAN" and not eventual):
+    if (name := command.full_name) in {"SSUBSCRIBE", "SUNSUBSCRIBE"} or (
+        name in {"SCHEMA.SCAN", "BRANCH.DIFF"} and not eventual
+    ):
         raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
 
 

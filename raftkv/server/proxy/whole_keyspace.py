@@ -129,14 +129,18 @@ async def _run_in_session(router: Router, connection: Connection, resolved: Reso
     if timeout_ms is not None and client.is_first_attempt is not None and is_plain_pop(inner.command, inner.argv):
         return await pop_in_session(connection, inner, session, wait_ms)
     if wait_ms is not None:
-        ready = node.shards.wait_until_ready(client.db, inner.argv, wait_ms / 1000 if wait_ms else None)
+        ready = node.shards.wait_until_ready(
+            client.db, inner.argv, wait_ms / 1000 if wait_ms else None, 0, client.branch
+        )
         await while_blocked(connection.context, ready)
     await router.scripts.share([inner.authorized])
     is_empty = timeout_ms is not None and await _are_keys_empty(connection, inner)
     if is_empty and may_skip_log(connection, session):
         return NIL_ARRAY
     commands = [] if is_empty else [inner.authorized]
-    reply = await transact(node, client.user, client.db, client.proto, commands, is_multi=is_empty, session=session)
+    reply = await transact(
+        node, client.user, client.db, client.proto, commands, branch=client.branch, is_multi=is_empty, session=session
+    )
     return NIL_ARRAY if timeout_ms is not None and reply == _NO_REPLIES else as_redirect(router.node, Raw(reply))
 
 
@@ -184,7 +188,11 @@ async def _run_pipeline(router: Router, connection: Connection, resolved: Resolv
     if writes and session is None:
         raise CommandError("RAFT.PIPELINE can write only inside RAFT.SESSION RUN")
     await router.scripts.share(commands)
-    reply = Raw(await transact(node, client.user, client.db, client.proto, commands, is_multi=True, session=session))
+    reply = Raw(
+        await transact(
+            node, client.user, client.db, client.proto, commands, branch=client.branch, is_multi=True, session=session
+        )
+    )
     if reply.startswith(b"*"):
         node.account.record_requests([PendingGroup(Group(TXN, client.db, count, raw), None, 2, client=client)], started)
         node.account.count_errors_in_transaction(reply)

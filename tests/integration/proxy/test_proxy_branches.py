@@ -1,10 +1,108 @@
-"""A sharded cluster refuses every BRANCH command, wherever the proxy sends it."""
+"""Branches of a sharded cluster, through the proxy and on the client port."""
 
 from __future__ import annotations
 
-from tests.unit.branches.test_commands import EVERY_COMMAND
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
+import pytest
+
+from raftkv.client import ConflictError, RaftKV
 
 
-def test_branches_are_refused_on_every_shard(proxy):
-    for command in EVERY_COMMAND:
-        assert proxy.call(*command.split()).startswith("ERR a sharded cluster has no branches"), command
+@pytest.fixture
+def db(sharded):
+    with RaftKV(sharded.addresses, decode_responses=True) as client:
+        yield client
+        client.flushall()
+
+
+@pytest.fixture
+def keys(sharded):
+    return [sharded.key_in(shard) for shard in (0, 1)]
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+def test_a_refusal_on_either_shard_changes_none(db, proxy, keys, shard):
+    db.branch_create("b")
+    with db.branch("b") as branch:
+        branch.set(keys[shard], "theirs")
+        assert proxy.call("BRANCH.DROP", "b", "IFUNCHANGED").startswith("CONFLICT")
+        branch.set(keys[1 - shard], "theirs")
+    db.set(keys[shard], "ours")
+    assert {item.key: item.conflict for item in db.branch_diff_iter("b")} == {key: key == keys[shard] for key in keys}
+    with pytest.raises(ConflictError):
+        db.branch_merge("b")
+    assert db.get(keys[1 - shard]) is None
+    assert proxy.request("BRANCH.MERGE", "b", "THEIRS")[1::2] == [2, 0, 0, 1, 0]
+    assert db.mget(keys) == ["theirs"] * 2
+    assert [proxy.request("BRANCH.DROP", "b", "IFUNCHANGED") for _ in range(2)] == [1, 0]
+
+
+def test_a_branch_takes_a_database_that_no_shard_uses_and_gets_the_indexes(db, sharded, proxy, other, keys):
+    used = db.branch_create("b")
+    db.branch_drop("b")
+    other.request("SELECT", used)
+    other.request("SET", keys[1], 1)
+    assert "it holds keys" in proxy.call("BRANCH.CREATE", "b", "DB", used)
+    proxy.request("FT.CREATE", "numbers", "SCHEMA", "n", "NUMERIC")
+    for key in keys:
+        proxy.request("HSET", key, "n", 1)
+    with sharded.connect() as port:
+        assert port.request("BRANCH.CREATE", "b") < used
+        assert "on this shard alone" in port.call("FLUSHALL")
+    other.request("SELECT", "branch:b")
+    assert other.request("FT.SEARCH", "numbers", "*", "NOCONTENT")[0] == 2
+    for command in ("BRANCH.CREATE c", "BRANCH.DIFF b", "BRANCH.MERGE b", "BRANCH.DROP b"):
+        proxy.request("MULTI")
+        assert "transaction" in proxy.call(*command.split())
+        proxy.request("DISCARD")
+    assert proxy.call("BRANCH.CREATE", "c", 3, 1) == "ERR syntax error"
+    proxy.request("FLUSHALL")
+    assert proxy.request("BRANCH.LIST") == other.request("BRANCH.LIST") == []
+
+
+def test_a_branch_is_one_cut(db, other, keys):
+    stop = Event()
+
+    def count():
+        while not stop.is_set():
+            for key in keys:
+                other.request("INCR", key)
+
+    with ThreadPoolExecutor() as pool:
+        counter = pool.submit(count)
+        try:
+            for _ in range(3):
+                db.branch_create("b")
+                with db.branch("b") as branch:
+                    first, second = (int(value or 0) for value in branch.mget(keys))
+                assert first - second in {0, 1}
+                db.branch_drop("b")
+        finally:
+            stop.set()
+        counter.result()
+
+
+def test_no_write_outlives_the_drop_of_its_branch(db, sharded, proxy, keys):
+    def write(connection, command):
+        with connection:
+            while (reply := connection.call(*command)) == "OK":
+                pass
+        return reply
+
+    number, writers = db.branch_create("b"), []
+    with ThreadPoolExecutor(8) as pool:
+        for shard in (0, 1):
+            for command in (
+                *(("SET", key, 1) for key in keys),
+                ("MSET", keys[0], 1, keys[1], 1),
+                ("BLPOP", "q1", "q2", 0),
+            ):
+                (connection := sharded.connect_proxy(shard)).request("SELECT", "branch:b")
+                writers.append(pool.submit(write, connection, command))
+        db.branch_drop("b")
+        for writer in writers:
+            assert "was dropped" in writer.result()
+    proxy.request("SELECT", number)
+    assert [proxy.request("GET", key) for key in keys] == [None, None]

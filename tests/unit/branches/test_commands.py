@@ -152,11 +152,13 @@ def test_eventual_databases_and_branches_exclude_each_other():
         assert "cannot become eventual" in error_of(node.apply_group(modes_group([number])))
 
 
-def test_shards_and_branches_exclude_each_other():
+def test_an_added_shard_has_no_branches_and_one_shard_alone_changes_none():
     assert "BRANCH.DROP" in sharding_veto(branched().machine.keyspace)
     node = Node()
     node.machine.keyspace.slot_states = bytearray([OWNED]) * SLOTS
-    assert all("a sharded cluster has no branches" in error_of(reply) for reply in node.apply(*EVERY_COMMAND))
+    assert all(
+        "changes every shard" in error_of(reply) for reply in node.apply(CREATE, "BRANCH.MERGE b", "BRANCH.DROP b")
+    )
 
 
 def test_entries_of_older_versions_do_not_know_the_commands():

@@ -9,7 +9,7 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
-from raftkv.commands.cluster_wide import deletes_documents
+from raftkv.commands.cluster_wide import needs_transaction
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD
 from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, reads_all_shards, writes_all_shards, writes_prefix
@@ -106,9 +106,13 @@ class Resolver:
                     shards = sorted(self._shards)
                     pieces = Split([(shard, argv) for shard in shards], Merge.COUNTS)
                     calls.append(Call(database, argv, command, [], shards, pieces))
-                elif len(transaction.commands) == 1 and command is not None and deletes_documents(command, argv):
+                elif len(transaction.commands) == 1 and command is not None and needs_transaction(command, argv):
                     shards = sorted(self._shards)
-                    calls.append(Call(database, argv, command, [], shards, Split([(shard, argv) for shard in shards])))
+                    pieces = Split(
+                        [(shard, argv) for shard in shards],
+                        Merge.COUNTS if command.name == "BRANCH.MERGE" else Merge.FIRST,
+                    )
+                    calls.append(Call(database, argv, command, [], shards, pieces))
                 else:
                     calls.append(self.resolve(database, argv))
             except UnsupportedError:

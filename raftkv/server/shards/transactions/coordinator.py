@@ -17,6 +17,8 @@ from typing import Final
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
+from raftkv.branches.creation import IN_USE, Proposal
+from raftkv.commands.registry import Argv
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.errors import (
     NEEDS_OTHER_SLOTS,
@@ -104,7 +106,8 @@ VALUE_SHARE: Final = 4
 """A value that is carried separately counts this fraction of its size, for storing it or computing with it."""
 _NO_LAYOUT: Final = constant_layout(b"")
 """Is logged if no retry can ask for the reply."""
-_REDEFINING: Final = frozenset(b"FLUSHALL FLUSHDB CLEAR SWAPDB FT.DROP FT.DROPINDEX".split())
+_REDEFINING: Final = frozenset(b"FLUSHALL FLUSHDB CLEAR SWAPDB FT.DROP FT.DROPINDEX BRANCH.CREATE BRANCH.DROP".split())
+_OF_BRANCHES: Final = frozenset({b"BRANCH.CREATE", b"BRANCH.MERGE", b"BRANCH.DROP"})
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
 BUSY: Final = (
     "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
@@ -202,7 +205,7 @@ class TransactionCoordinator:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
-                if _may_run_here(transaction, error, findings) or await self._was_wrong_about_versions(error):
+                if _may_overcome(transaction, error, findings) or await self._was_wrong_about_versions(error):
                     continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 runs_again = transaction.result is not None and isinstance(refusal, ChangedError)
@@ -271,12 +274,26 @@ class TransactionCoordinator:
                 redirects = {slot: self._owner(hints, slot) for slot in hints}
                 return PackedPlan(transaction, self._view, redirects, self._replica.machine)
             transaction = transaction._replace(commands=unpacked(transaction.commands))
+        if len(commands := transaction.commands) == 1 and commands[0][0].upper() in _OF_BRANCHES:
+            transaction = transaction._replace(commands=[self._branch_command(attempt, commands[0])])
         owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
         home = watches[-1].shard if watches else self._replica.state.number or 0
         shards = [shard.number for shard in self._view.directory.live_shards]
         may_explore = self._replica.state.number is not None and not self._old_shards()
         findings, seed = attempt.findings if may_explore else None, xxh3_64_intdigest(encode_msgpack(attempt.id))
         return TransactionPlan(transaction, owner, shards, home, self._replica.machine, findings, seed)
+
+    def _branch_command(self, attempt: Attempt, argv: Argv) -> Argv:
+        """Return a change of the branches as the shards run it."""
+        if self._replica.state.number is None:
+            return argv
+        if self._old_shards():
+            raise UnsupportedError("branches need cluster version 11 on every shard; upgrade or start their nodes")
+        if not self.can_pack():
+            raise RetryError("this node has not heard from every shard; nothing was done")
+        database = attempt.findings.free_database or self._replica.machine.database_count - 1
+        proposal = Proposal(database, attempt.id.started_ms) if argv[0].upper() == b"BRANCH.CREATE" else ()
+        return [*argv, *(b"%d" % number for number in proposal)]
 
     def can_pack(self) -> bool:
         """Return whether all shards know packed commands."""
@@ -444,7 +461,7 @@ class TransactionCoordinator:
 
     async def _refuse(self, attempt: Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
-        transaction = attempt.transaction
+        attempt.transaction = transaction = attempt.transaction._replace(branch=0)
         attempt.decider, attempt.allowance = self._decider(transaction, attempt.hints) or 0, 0
         return await self._decide(attempt, Part(0), (), constant_layout(reply_for(transaction, refusal)), 0)
 
@@ -507,6 +524,7 @@ class TransactionCoordinator:
             waited_ms=waited_ms,
             allowance=left,
             despite_oom=attempt.is_despite_oom,
+            branch=attempt.transaction.branch,
             is_group=attempt.transaction.is_group,
             delay_ms=int(1000 * min(self.latency.delay_s, attempt.extra_s)),
         )
@@ -736,8 +754,12 @@ def _returns_to_queue(transaction: Transaction, error: RetryError, *, is_first: 
     return has_waited and transaction.queued_s is not None and (is_first or transaction.is_group)
 
 
-def _may_run_here(transaction: Transaction, refusal: RaftKVError, findings: Findings) -> bool:
-    """Return whether another attempt, which runs the scripts on this node, can overcome a refusal."""
+def _may_overcome(transaction: Transaction, refusal: RaftKVError, findings: Findings) -> bool:
+    """Return whether another attempt can overcome a refusal: with the scripts on this node, or another database."""
+    number = refusal.message.removeprefix(f"{DISCARDED}{IN_USE} ")
+    if number.isdecimal() and [argv[0].upper() for argv in transaction.commands] == [b"BRANCH.CREATE"]:
+        findings.free_database = int(number)
+        return True
     if refusal.message.endswith(NEEDS_OTHER_SLOTS) and not findings.has_left_slots:
         findings.has_left_slots = True
         return True

@@ -71,6 +71,8 @@ class Findings:
     """Whether a shard has refused a script's writes for lack of memory."""
     detail: Detail = Detail.IF_SMALL
     """Which values to copy."""
+    free_database: int = 0
+    """The database for BRANCH.CREATE to try, once a shard has declined a higher one."""
 
     def note_refusal(self, error: RaftKVError) -> bool:
         """Note that a shard has refused an open round, and return whether another attempt can get further."""

@@ -41,6 +41,8 @@ class Submission(Struct, frozen=True, array_like=True):
     is_group: bool = False
     delay_ms: Natural = 0
     """How much longer it may wait for locks, because all holders are slow (:mod:`.latency`)."""
+    branch: Natural = 0
+    """See :attr:`.request.Transaction.branch`."""
 
 
 class Answer(Struct, frozen=True, array_like=True):

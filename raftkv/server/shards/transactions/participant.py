@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.access.scripts import unwrap_script
+from raftkv.branches.shards import check_branch
 from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, RaftKVError
@@ -97,7 +98,7 @@ class Participant:
             return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log
         check_size = partial(self._check_size, submission.allowance)
         allowance = 0 if submission.may_read else submission.allowance  # with one, every replica tries the part
-        commit = partial(self._commit, order, allowance, despite_oom=submission.despite_oom)
+        commit = partial(self._commit, order, allowance, despite_oom=submission.despite_oom, branch=submission.branch)
         if isinstance(order, orders.Prepare) and order.round == orders.OPEN and order.at_ms and order.part.keys:
             outcome = await self._lock_more(order, commit, submission.waited_ms / 1000)
         elif order.id in machine.transactions.prepared:  # it has its locks already
@@ -114,6 +115,7 @@ class Participant:
             try:
                 if submission.may_read and isinstance(order, orders.Decide):
                     now_ms = await self._replica.barrier()
+                    check_branch(machine.keyspace, order.part.database, submission.branch)
                     if (replies := read_last(machine, order, claim, now_ms, self._rng, check_size)) is not None:
                         return Answer(Outcome("aborted", time_ms=now_ms), replies=replies)
                     if submission.allowance:
@@ -156,9 +158,9 @@ class Participant:
         """Raise CommandError if this shard is too old to take part in transactions."""
 
     async def _commit(
-        self, order: orders.TransactionOrder, allowance: int = 0, *, despite_oom: bool = False
+        self, order: orders.TransactionOrder, allowance: int = 0, *, despite_oom: bool = False, branch: int = 0
     ) -> Outcome:
-        group = transaction_group(order, allowance, despite_oom=despite_oom)
+        group = transaction_group(order, allowance, despite_oom=despite_oom, branch=branch)
         return _OUTCOME.decode(_decoded(await self._replica.commit_group(group)))
 
     async def _read(self, transaction: TransactionId, query: bytes, outcome: Outcome, at_ms: int) -> Answer:

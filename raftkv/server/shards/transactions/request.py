@@ -74,6 +74,8 @@ class Transaction(NamedTuple):
     """If it comes from a queue of groups, its age. It returns there when it has waited for locks in vain."""
     delegations: tuple[Delegation, ...] = ()
     """The groups of which it consists, if other nodes have sent them (:mod:`.delegation`)."""
+    branch: int = 0
+    """The ID of the branch that the client has selected, if any. A shard that has dropped it refuses its part."""
     result: bytes | None = None
     """If the commands are the writes of a plugin call, its reply. A session stores it after theirs, but stores no
     conflict, because the call then runs again. AFTER hooks wait for the last write.
@@ -86,6 +88,6 @@ class Transaction(NamedTuple):
     @property
     def is_independent(self) -> bool:
         """Whether its outcome follows from its commands alone, and no shard has to keep it for a retry."""
-        if self.result is not None:
+        if self.branch or self.result is not None:
             return False
         return not (self.watches or self.session or self.once or self.caller or self.pop or self.outcome_timeout_s)

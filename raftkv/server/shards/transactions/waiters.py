@@ -13,6 +13,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, TypeAlias
 
+from raftkv.branches.shards import is_dropped
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import RaftKVError
 from raftkv.server.shards.replica import Replica
@@ -56,8 +57,10 @@ class Waiters:
         self.popping: dict[Hashable, int] = {}
         """How many of this node's clients are running a blocking command now, by its database and keys."""
 
-    async def wait(self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0) -> bool:
-        """Wait until a key may serve a blocking command. Return False if the timeout comes first.
+    async def wait(
+        self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0, branch: int = 0
+    ) -> bool:
+        """Wait until a key may serve a blocking command, or its ``branch`` is dropped. Return False at the timeout.
 
         A command that waits again keeps its place in the queues by passing the time since it began as ``waited_s``.
         """
@@ -74,7 +77,9 @@ class Waiters:
             self._following = Task(self._replica.call_later, self._follow_view())
         try:
             while waiter.is_queued and (left_s := deadline_s - self._replica.clock.monotonic()) > 0:
-                await waiter.woken.wait(min(left_s, TIMER_S_MAX))
+                if is_dropped(self._replica.machine.keyspace, database, branch):
+                    return True
+                await waiter.woken.wait(min(left_s, POLL_S if branch else TIMER_S_MAX))
             return not waiter.is_queued
         finally:
             self._wake(waiter)
