@@ -11,15 +11,18 @@ from __future__ import annotations
 import secrets
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, Final, cast
 
-from raftkv.admin.connection import Connection, as_fields
+from raftkv.admin.connection import Connection, ReplyError, as_fields
 from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.resp import encode
+from raftkv.cli.rollback.past import Past, Row
 from raftkv.commands.args import printable_arg
 from raftkv.errors import RaftKVError
-from raftkv.offline.diff import Difference, KeySummary
-from raftkv.protocol.typed import ErrorText, Push
+from raftkv.offline.diff import Difference
+from raftkv.offline.past import check_points
+from raftkv.protocol.typed import ErrorText
 
 _OPTION_TOO_NEW: Final = ("needs cluster version", "wrong number of arguments")
 """How nodes refuse IFUNCHANGED below cluster version 10."""
@@ -36,11 +39,15 @@ class RollbackBranch:
         """The branch's database, once it exists."""
         self._own_keys: set[bytes] = set()
         """The keys that this tool has written to the branch, until all are merged."""
+        self.shards: list[Endpoint] = []
+        """A node of each shard, if the cluster is sharded."""
 
-    def _connect(self, database: str) -> Connection:
-        connection = self._endpoint.connect()
+    def _connect(self, database: str, node: Endpoint | None = None, *, resp3: bool = True) -> Connection:
+        connection = (node or self._endpoint).connect()
         try:
-            connection.handshake(database=database, resp3=True)
+            connection.handshake(database=database, resp3=resp3)
+            if self.shards:
+                connection.request("RAFT.KEYSPACE", "ALL")
         except BaseException:
             connection.close()
             raise
@@ -49,6 +56,18 @@ class RollbackBranch:
     def _request(self, *argv: bytes | str | int) -> Any:
         with self._connect(self._database) as connection:
             return connection.request(*argv)
+
+    def find_shards(self) -> None:
+        """Fill :attr:`shards`. The given node stands for its own shard, and the leaders for the others."""
+        try:
+            found = dict(self._request("RAFT.SLOTS").pairs)
+        except ReplyError:  # without shards, the user needs no permission for it; with them, RAFT.PAST will fail
+            return
+        for number, is_retired, leader, _ in found[b"shards"] if found.get(b"sharded") else ():
+            if not (leader or is_retired):
+                raise RaftKVError(f"shard {number} has no leader; start its members")
+            if not is_retired:
+                self.shards.append(self._endpoint if number == found[b"shard"] else self._endpoint.at(leader.decode()))
 
     def cluster_time_ms(self) -> int:
         """Return the node's time, which is closer to the timestamps in its log than that of this machine."""
@@ -63,24 +82,27 @@ class RollbackBranch:
 
     def load(
         self, point: tuple[str, int], prefix: bytes, report: Callable[[Difference], None], writes: bool
-    ) -> tuple[int, int | None]:
+    ) -> tuple[int | None, int | None]:
         """Report the keys under ``prefix`` that differ from ``point``, and with ``writes`` give them their old values in
-        the branch. Return the point's index and time.
+        the branch. Return the point's index, unless there are shards, and its time.
         """
-        with self._connect(self._database) as source, self._connect(f"branch:{self.name}") as branch:
-            source.send(encode(["RAFT.PAST", *point, prefix]))
-            while isinstance(reply := source.read(), Push):
-                parent, rows = cast("list[Any]", reply[1:])
-                differences = [_difference(parent, row) for row in rows]
+        with ExitStack() as stack:
+            sources = [stack.enter_context(self._connect(self._database, at)) for at in self.shards or [self._endpoint]]
+            branch = stack.enter_context(self._connect(f"branch:{self.name}"))
+            past = Past(sources, ("SHARDTIME", point[1]) if self.shards else point, prefix)
+            for batch in past.batches():
+                rows = [row for row in batch if not (row.has_moved and _is_unchanged(branch, row))]
                 if writes:
-                    self._own_keys.update(difference.key for difference in differences)
-                    branch.send(b"".join(encode(_write(*pair)) for pair in zip(differences, rows, strict=True)))
-                for difference in differences:
+                    self._own_keys.update(row.difference.key for row in rows)
+                    branch.send(b"".join(encode(_write(row)) for row in rows))
+                for difference, *_ in rows:
                     if writes and isinstance(error := branch.read(), ErrorText):
                         raise RaftKVError(f"cannot write the key {difference.name!r} to the branch: {error}")
                     report(difference)
-        fields = as_fields(reply)
-        return int(fields["index"]), int(fields["time"]) if fields["time"] else None
+        if self.shards:
+            check_points([result[b"points"] for result in past.results])
+            return None, point[1]
+        return past.results[0][b"index"], past.results[0][b"time"] or None
 
     def merge(self, options: list[str], merged: Counter[str]) -> None:
         """Merge the branch, and add the counts of each completed step to ``merged``."""
@@ -109,8 +131,7 @@ class RollbackBranch:
         self._request("BRANCH.DROP", self.name)
 
     def _check_no_other_writer(self) -> None:
-        with self._endpoint.connect() as connection:
-            connection.handshake(database=self._database, resp3=False)
+        with self._connect(self._database, resp3=False) as connection:
             cursor = None
             while cursor != b"0":
                 page = connection.request("BRANCH.DIFF", self.name, "CURSOR", cursor or 0, "COUNT", 1000)
@@ -123,19 +144,13 @@ class RollbackBranch:
                         )
 
 
-def _difference(database: int, row: list[Any]) -> Difference:
-    key, _, change, before, after = row
-    return Difference(database, key, change.decode(), _summary(before), _summary(after))
+def _is_unchanged(branch: Connection, row: Row) -> bool:
+    difference = row.difference
+    return difference.before == difference.after and branch.request("DUMP", difference.key) == row.payload
 
 
-def _summary(fields: list[Any] | None) -> KeySummary | None:
-    if fields is None:
-        return None
-    kind, elements, size, value, expire_at_ms = fields
-    return KeySummary(kind.decode(), elements, size, value.decode(), expire_at_ms)
-
-
-def _write(difference: Difference, row: list[Any]) -> list[bytes | str | int]:
-    if difference.after is None:
-        return ["DEL", difference.key]
-    return ["RESTORE", difference.key, difference.after.expire_at_ms or 0, row[1], "REPLACE", "ABSTTL"]
+def _write(row: Row) -> list[bytes | str | int]:
+    key, after = row.difference.key, row.difference.after
+    if after is None or row.payload is None:
+        return ["DEL", key]
+    return ["RESTORE", key, after.expire_at_ms or 0, row.payload, "REPLACE", "ABSTTL"]

@@ -51,7 +51,9 @@ class _Report:
         if not self._limit or self.counts.total() <= self._limit:
             print(json.dumps(difference.fields()) if self._as_json else line(difference))
 
-    def finish(self, index: int, time_ms: int | None, branch: RollbackBranch | None, *, is_applied: bool) -> None:
+    def finish(
+        self, index: int | None, time_ms: int | None, branch: RollbackBranch | None, *, is_applied: bool
+    ) -> None:
         """Print the outcome. ``branch`` is None unless it is kept."""
         from raftkv.offline.backup import format_timestamp
 
@@ -64,6 +66,9 @@ class _Report:
         if 0 < self._limit < total:
             print(f"... and {total - self._limit:,} more; --show 0 lists all")
         point = f"entry {index}" + (f" ({format_timestamp(time_ms)})" if time_ms else "")
+        option = f"--to-index {index}"
+        if index is None:
+            point, option = format_timestamp(time_ms or 0), f"--to-time {time_ms}"
         counts = ", ".join(f"{count:,} {name}" for name, count in self.counts.items())
         if not total:
             print(f"Nothing to roll back: the keys are as they were at {point}.")
@@ -72,7 +77,7 @@ class _Report:
             print(f"Rolled back to {point}: {counts}{conflicts}.")
         else:
             print(f"Preview of a rollback to {point}: {counts}.")
-            print(f"Nothing was changed. To roll back, run this with --to-index {index} --apply.")
+            print(f"Nothing was changed. To roll back, run this with {option} --apply.")
 
 
 def rollback(
@@ -127,6 +132,9 @@ def rollback(
         point = (
             ("INDEX", to_index or 0) if to_time is None else ("TIME", max(time_of(to_time, branch.cluster_time_ms), 1))
         )
+        branch.find_shards()
+        if branch.shards and to_index is not None:
+            raise typer.BadParameter("each shard has its own log indexes; use --to-time", param_hint="--to-index")
         branch.create(branch_db)
         index, time_ms = branch.load(point, os.fsencode(prefix), report.add, apply or keep_branch)
         keeps = keep_branch  # only now, so that a partly loaded branch is always dropped

@@ -133,21 +133,26 @@ def unwatch(context: ServerContext, _argv: Argv) -> Reply:
     group="raft",
     since=_SINCE,
     scope="server",
-    syntax="<INDEX index | TIME unix-time-milliseconds> prefix",
+    syntax="<INDEX index | TIME unix-time-milliseconds | SHARDTIME unix-time-milliseconds> prefix",
     summary="Replay the log to a point, and push each key with the prefix that has changed since, as a DUMP payload of its "
-    "value then. Returns the point's index and time. Used by raftkv rollback; requires RESP3.",
+    "value then. Returns the point's index and time. A shard accepts only SHARDTIME, and answers for its own keys. "
+    "Used by raftkv rollback; requires RESP3.",
     complexity="O(N + M) in a separate process, for N keys and M commands since a snapshot",
     key_prefixes=lambda argv: [KeyPrefix(argv[3], "access")],
 )
 async def past(context: ServerContext, argv: Argv) -> Reply:
     client, node, kind = context.client, context.node, argv[1].upper()
-    if kind not in {b"INDEX", b"TIME"}:
+    if kind not in {b"INDEX", b"TIME", b"SHARDTIME"}:
         raise CommandError("syntax error: a point is INDEX index or TIME milliseconds")
     point = parse_int(argv[2], f"{kind.decode()} requires a number of 1 or more", low=1)
     if client.proto != 3:
         raise CommandError("RAFT.PAST requires RESP3 push messages: send HELLO 3 first")
     if client.eventual:
         raise CommandError(f"database {client.db} is eventual, so the log does not hold its past")
-    if node.shards.enabled:
-        raise CommandError("a sharded cluster has one log for each shard; restore it from a backup instead")
-    return await node.past.send(client, point, argv[3], by_time=kind == b"TIME")
+    if node.shards.enabled and kind != b"SHARDTIME":  # the caller would take this shard's keys for all
+        raise CommandError(
+            "a sharded cluster has one log for each shard; use --to-time with raftkv rollback 0.3 or later"
+        )
+    if kind == b"SHARDTIME" and not node.shards.enabled:
+        raise CommandError("this cluster is not sharded; use TIME")
+    return await node.past.send(client, point, argv[3], by_time=kind != b"INDEX")

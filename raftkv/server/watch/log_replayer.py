@@ -147,7 +147,17 @@ class LogReplayer:
         aborts = await self._aborts(base.index + 1)
         tier = os.fsencode(self._tier_path) if self._is_tiered() else None
         start = (base.index, os.fsencode(base.snapshot), os.fsencode(base.archive))
-        request = ReplayRequest(start, first, last, keys, aborts.by_entry, is_added_shard, tier, result is PastBatch)
+        request = ReplayRequest(
+            start,
+            first,
+            last,
+            keys,
+            aborts.by_entry,
+            is_added_shard,
+            tier,
+            result is PastBatch,
+            self._machine.shards.number,
+        )
         decode = msgspec.msgpack.Decoder(result).decode
         with translate_errors("a process that replays the log"):
             parent_end, child_end = socket.socketpair()

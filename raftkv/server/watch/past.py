@@ -14,9 +14,10 @@ from raftkv.machine.changes import Interest
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import format_timestamp
 from raftkv.offline.diff import KeySummary
-from raftkv.offline.past import PastKey
+from raftkv.offline.past import PastBatch, PastKey, shard_point
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import Client, completed
 from raftkv.server.watch.log_replayer import LogReplayer, TooOldError
 
@@ -38,7 +39,7 @@ class PastReader:
 
     async def send(self, client: Client, point: int, prefix: bytes, *, by_time: bool) -> Reply:
         """Push the past keys to ``client``, and return the index and time of the point. The time is nil if the point is
-        the newest entry.
+        the newest entry. A shard adds what :func:`raftkv.offline.past.check_points` needs.
         """
         if self._is_busy:
             raise BusyError("this node is already replaying its log for a rollback; wait, or use another node")
@@ -50,10 +51,14 @@ class PastReader:
             if index > last:
                 raise CommandError(f"entry {index} is in the future: the log ends with entry {last}")
             self._check_existed(client.db, index)
-            time_ms = None if index == last else await self._push(client, index, last, prefix)
+            time_ms, points = None, b""
+            if index < last:
+                time_ms, _, points = await self._push(client, index, last, prefix)
+            elif (shard := self._machine.shards.number) is not None:
+                points = encode_msgpack([shard_point(self._machine, shard, prefix)] * 2)
         finally:
             self._is_busy = False
-        return {b"index": index, b"time": time_ms}
+        return {b"index": index, b"time": time_ms, **({b"points": points} if points else {})}
 
     def _check_existed(self, database: int, index: int) -> None:
         """Refuse a point before the creation of a branch, when its database was empty or held unrelated keys."""
@@ -68,25 +73,26 @@ class PastReader:
         if time_ms > now_ms:
             raise CommandError(f"that time is in the future: the cluster's time is {format_timestamp(now_ms)}")
         index = await self._replayer.index_at(time_ms, last)
+        if index is None and self._machine.shards.number and self._raft.replica.core.log.first_index == 1:
+            return 1  # this shard was founded later
         if index is None:
             raise await self._too_old(format_timestamp(time_ms))
         return index
 
-    async def _push(self, client: Client, index: int, last: int, prefix: bytes) -> int:
+    async def _push(self, client: Client, index: int, last: int, prefix: bytes) -> PastBatch:
         try:
             base = await self._replayer.find_base(index + 1)
         except TooOldError:
             raise await self._too_old(f"entry {index}") from None
-        time_ms = 0
         async with aclosing(
             self._replayer.past(base, index, last, Interest(client.db, prefix, is_prefix=True))
         ) as found:
-            async for _, (time_ms, keys) in found:  # noqa: B007 -- every batch has the same time
+            async for _, batch in found:
                 if not await client.wait_drained(self._monotonic, STUCK_S):
                     raise BusyError("the client has stopped reading")
-                if keys:
-                    client.write(encode(Push([b"past", client.db, [*map(_row, keys)]]), 3))
-        return time_ms
+                if batch.keys:
+                    client.write(encode(Push([b"past", client.db, [*map(_row, batch.keys)]]), 3))
+        return batch
 
     async def _too_old(self, point: str) -> TooOldError:
         earliest = await self._replayer.earliest_index()
