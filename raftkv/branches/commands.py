@@ -25,14 +25,17 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scan_args import page_access, parse_page_options
+from raftkv.commands.slots import check_sees_all_documents
 from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.slots import SLOTS
-from raftkv.versions import V9, V10
+from raftkv.versions import LATEST, V9, V10
 
 _DIFF_WORK_MAX: Final = WORK_MAX // 5
+_OWN_SLOTS: Final = b"SHARD"
+"""Follows the options of BRANCH.DIFF if the caller asks every shard."""
 _branch_command = partial(command, group="branches", since="raftkv 0.1.0", version=V9)
 
 
@@ -100,6 +103,11 @@ def list_branches(ctx: Context, _argv: Argv) -> Reply:
     ]
 
 
+@versioned
+def _diff_options(argv: Argv, _version: int = LATEST) -> Argv:
+    return argv[2:-1] if len(argv) % 2 and argv[-1] == _OWN_SLOTS else argv[2:]
+
+
 @_branch_command(
     "BRANCH.DIFF",
     arity=-2,
@@ -108,14 +116,19 @@ def list_branches(ctx: Context, _argv: Argv) -> Reply:
     complexity="O(COUNT) per call, plus the size of the values",
     summary="Iterate over the keys that a merge would add, change or delete, and mark the conflicts. Cursor 0 starts and "
     "ends the iteration.",
-    key_prefixes=lambda argv: page_access(argv[2:], takes_cursor=True),
+    key_prefixes=lambda argv: page_access(_diff_options(argv), takes_cursor=True),
     routing=Routing(
-        Route.CURSOR, parse=lambda argv: min(parse_page_options(argv[2:], takes_cursor=True).cursor, SLOTS - 1)
+        Route.CURSOR,
+        for_shard=lambda argv: [*argv, _OWN_SLOTS],
+        parse=lambda argv: min(parse_page_options(argv[2:], takes_cursor=True).cursor, SLOTS - 1),
     ),
 )
 def diff(ctx: Context, argv: Argv) -> Reply:
-    options = parse_page_options(argv[2:], takes_cursor=True)
+    words = _diff_options(argv, ctx.version)
+    options = parse_page_options(words, takes_cursor=True)
     header, base = _require_branch(ctx, argv[1])
+    if words == argv[2:]:
+        check_sees_all_documents(ctx.keyspace, argv[0])
     sides, matches = Comparison(ctx.keyspace, header), compile_glob(options.pattern)
     found: list[Reply] = []
     cursor = work = 0

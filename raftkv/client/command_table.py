@@ -175,6 +175,6 @@ FOR_ALL_SHARDS: Final = frozenset(_FOR_ALL_SHARDS.split())
 WRITE_ALL_SHARDS: Final = frozenset(b"CLEAR FLUSHALL FLUSHDB SWAPDB".split())
 """Those of them that write."""
 REFUSED_BY_ONE_SHARD: Final = frozenset(
-    b"FT.AGGREGATE FT.HYBRID FT.PROFILE FT.SEARCH TS.MGET TS.MRANGE TS.MREVRANGE TS.QUERYINDEX".split()
+    b"BRANCH.DIFF FT.AGGREGATE FT.HYBRID FT.PROFILE FT.SEARCH TS.MGET TS.MRANGE TS.MREVRANGE TS.QUERYINDEX".split()
 )
 """Those of them that a shard refuses, rather than answer for its own keys."""

@@ -143,7 +143,7 @@ def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: 
 
 
 def check_sees_all_documents(keyspace: Keyspace, name: bytes) -> None:
-    """Refuse a search query that this shard cannot answer alone.
+    """Refuse a search query, or a diff, that this shard cannot answer alone.
 
     A read may have passed the proxy port just before the cluster became sharded, so it runs while no slot has left.
     """

@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.branches import commands
 from raftkv.branches.table import Branch
 from raftkv.commands import cluster_wide
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Argv, Context
 from raftkv.errors import LimitError
 from raftkv.legacy import amends, replaces
 from raftkv.machine.blocked_clients import BlockedClients
@@ -37,3 +37,8 @@ def _refuse_on_shard(newer: Rule, ctx: Context) -> Any:
 @replaces(cluster_wide.changes_branches)
 def _never(_command: object, _version: int) -> bool:
     return False
+
+
+@replaces(commands._diff_options)
+def _all_words(argv: Argv, _version: int) -> Argv:
+    return argv[2:]

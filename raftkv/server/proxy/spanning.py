@@ -152,7 +152,7 @@ async def _scan(
 ) -> Reply:
     """Scan from the cursor's slot up to the end of the range that its owner has. A cursor modulo SLOTS is a slot."""
     assert routing.parse is not None
-    slot = routing.parse(argv)
+    slot, argv = routing.parse(argv), argv if routing.for_shard is None else routing.for_shard(argv)
     async for attempt in router.attempts():
         found = await _survey(router, sender, argv, router.shards() if attempt else [router.owners[slot]])
         for ranges, reply, has_placed_keys in found:

@@ -38,6 +38,7 @@ READS = {
     "HOOK.LIST": "",
     "HOOK.ERRORS": "",
     "SCHEMA.SCAN": "none 0",
+    "BRANCH.DIFF": "none",
     "SCRIPT EXISTS": "0" * 40,
     "SCRIPT KILL": "",
     "FUNCTION KILL": "",
@@ -99,7 +100,7 @@ def test_the_client_and_the_proxy_agree_on_every_read_of_all_shards(client, othe
             reply = error
             errors.add(name)
         assert comparable(reply) == comparable(in_resp3(other, words)), name
-    assert errors == {"SCHEMA.SCAN", "SCRIPT KILL", "FUNCTION KILL"}
+    assert errors == {"BRANCH.DIFF", "SCHEMA.SCAN", "SCRIPT KILL", "FUNCTION KILL"}
     assert client.dbsize() == 3 * COUNT
     assert client.ft("all").info()["num_docs"] == client.ft("all").search("*").total == COUNT
     assert len(client.execute_command("TS.QUERYINDEX", "kind=x")) == COUNT

@@ -50,6 +50,7 @@ def test_a_branch_takes_a_database_that_no_shard_uses_and_gets_the_indexes(db, s
         proxy.request("HSET", key, "n", 1)
     with sharded.connect() as port:
         assert port.request("BRANCH.CREATE", "b") < used
+        assert "needs every shard" in port.call("BRANCH.DIFF", "b")
         assert "on this shard alone" in port.call("FLUSHALL")
     other.request("SELECT", "branch:b")
     assert other.request("FT.SEARCH", "numbers", "*", "NOCONTENT")[0] == 2
@@ -60,6 +61,21 @@ def test_a_branch_takes_a_database_that_no_shard_uses_and_gets_the_indexes(db, s
     assert proxy.call("BRANCH.CREATE", "c", 3, 1) == "ERR syntax error"
     proxy.request("FLUSHALL")
     assert proxy.request("BRANCH.LIST") == other.request("BRANCH.LIST") == []
+
+
+@pytest.mark.parametrize(("phase", "body"), [("CHECK", "return 'no'"), ("AFTER", "redis.call('INCR', 'elsewhere')")])
+def test_a_hook_that_refuses_or_leaves_its_slot_stops_the_whole_merge(db, proxy, keys, phase, body):
+    db.branch_create("b")
+    with db.branch("b") as branch:
+        branch.mset(dict.fromkeys(keys, 1))
+    proxy.request("FUNCTION", "LOAD", f"#!lua name=merging\nredis.register_function('merging', function() {body} end)")
+    proxy.request("HOOK.ADD", "merging", keys[0], phase, "merging")
+    reply = proxy.call("BRANCH.MERGE", "b")
+    proxy.request("HOOK.DEL", "merging")
+    proxy.request("FUNCTION", "DELETE", "merging")
+    assert "hook" in reply
+    assert db.dbsize() == 0
+    assert db.branch_merge("b").added == 2
 
 
 def test_a_branch_is_one_cut(db, other, keys):

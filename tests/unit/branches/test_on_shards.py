@@ -30,7 +30,7 @@ def source():
 
 
 def changes(shard):
-    return {row[b"key"]: (row[b"change"], row[b"conflict"]) for row in shard.read("BRANCH.DIFF b")[1]}
+    return {row[b"key"]: (row[b"change"], row[b"conflict"]) for row in shard.read("BRANCH.DIFF b SHARD")[1]}
 
 
 def prepare(shard, line):
