@@ -68,7 +68,7 @@ def test_generated_commands_pass_all_checks(seed):
     assert_passes(Case.of(MIXED, seed, LENGTH))
 
 
-@pytest.mark.parametrize("seed", soak_after(1, range(1, 9)))
+@pytest.mark.parametrize("seed", soak_after(2, (1, 3, 2, *range(4, 9))))  # every third seed has branches
 def test_generated_commands_pass_all_checks_while_slots_move(seed):
     assert_passes(Case("sharded", seed, LENGTH))
 

@@ -9,6 +9,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
 from raftkv.server.shards import Rebalance, Remove, Task, Transaction
+from raftkv.store.placement import Placement, PlacementRule
 from raftkv.store.slots import SLOTS
 from raftkv.versions import V10, V11
 from tests.unit.machine.shard_machines import ShardMachine, code_of, words
@@ -53,8 +54,9 @@ def test_a_later_shard_gets_a_new_number_and_higher_epochs():
     assert max(world[2].state.map.epochs) > epoch
 
 
-def test_a_feature_that_shards_lack_prevents_a_later_shard():
+def test_a_branch_that_is_placed_apart_from_its_parent_prevents_a_later_shard():
     world = unsharded(spares=1)
+    world[0].machine.keyspace.placement = Placement((PlacementRule(0, databases=(0,)),))
     assert not isinstance(world[0].run(["BRANCH.CREATE", "b"])[0], RaftKVError)
     with pytest.raises(RaftKVError, match="cannot become sharded"):
         world.add(2)
