@@ -14,3 +14,5 @@ SMALL_FILES: Final = {
 }
 """A container's /dev/shm has only 64 MiB."""
 TEMPORARY_DEFAULTS: Final = {"fsync": "no", "eventual_fsync": "no", **SMALL_FILES}
+FORGETS: Final = "its in_memory node forgets its log when it stops; give it a data_dir, or use raftkv dev --in-memory"
+"""Why such a node cannot be joined by members or shards."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import Argv, command
+from raftkv.config.temporary import FORGETS
 from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Add, MembershipChange, PeerStatus, Promote, Remove, ReplicationStatus
@@ -208,6 +209,8 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
                 raise CommandError("syntax error")
     if replaces and not promote:
         raise CommandError("LEARNER and REPLACES cannot be combined: a replacement must become a voter")
+    if context.node.settings.in_memory:
+        raise CommandError(f"this cluster cannot add a member: {FORGETS}")
     return await commit_change(context, Add(node_id, address, promote, replaces))
 
 

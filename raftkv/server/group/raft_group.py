@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from persistence.directory import DataDirectory
 from raftkv.config import Settings
+from raftkv.config.temporary import FORGETS
 from raftkv.platform.processes import thread_cpu_clock
 from raftkv.server.access import AclReplicator, BootstrapUsers
 from raftkv.server.analytics import AnalyticsCollector
@@ -196,6 +197,7 @@ class RaftGroup(Component):
         self.shards.control.mover.may_start_move = self.move_hold.allows_moves
         process.account.sampler.on_key = self.shards.control.load.record
         self.shards.control.load.is_sampling = lambda: process.account.sampler.enabled
+        self.shards.control.administration.veto = FORGETS if settings.in_memory else None
         self.shards.control.participant.has_maxmemory = lambda: self.memory.limit > 0
         self.eventual = EventualLoader(
             settings, directory.path, machine, process, self._make_eventual, eventual, self.events.eventual_opened.emit

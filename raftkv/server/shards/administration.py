@@ -96,6 +96,8 @@ class Administration:
         self._gossip = gossip
         self._placer = placer
         self._planning = False
+        self.veto: str | None = None
+        """Why this node's settings rule out shards."""
         rpc.register_steps(CHANGE, self._serve_change)
         rpc.register_steps(INSPECT, lambda _request: self._serve_inspect())
         rpc.register_steps(MEASURE, lambda _request: measure(replica))
@@ -124,7 +126,7 @@ class Administration:
                 return await self._place_unsharded(change)
             if not isinstance(change, Add):
                 raise CommandError("this cluster is not sharded; add a shard first")
-            check_may_shard(veto_as_shard(replica.machine, 0, replica.machine.cluster_version))
+            check_may_shard(self.veto or veto_as_shard(replica.machine, 0, replica.machine.cluster_version))
         is_first = replica.state.directory_number is None
         before = self._first_directory(now_ms) if is_first else replica.state.directory
         if replica.state.number is None:
@@ -323,7 +325,7 @@ class Administration:
         machine = self._replica.machine
         is_empty = not (machine.eventual or any(database.size for database in machine.keyspace.databases))
         members = self._replica.status().members
-        veto = machine.sharding_veto()
+        veto = self.veto or machine.sharding_veto()
         return Candidate(members, machine.cluster_version, machine.shards.directory_number, is_empty, now_ms, veto)
 
 

@@ -49,6 +49,10 @@ def test_a_server_starts_empty_and_leaves_nothing_behind(tmp_path):
         process.wait(30)
     with running(tmp_path, port, *words) as (_, stopped):
         wait_until(lambda: not killed.exists(), "the killed node's files are gone")
+        with Connection(LOOPBACK, port) as connection:
+            for add in (("RAFT.ADD",), ("RAFT.SHARDS", "ADD", "other")):
+                with pytest.raises(RaftKVError, match="forgets its log"):
+                    connection.request(*add, "n2", f"{LOOPBACK}:{port}")
     assert not stopped.exists()
 
 
