@@ -79,6 +79,11 @@ def paged_bytes(value: Any) -> int:
     return 0 if value_type is None else value_type.paged_bytes(value)
 
 
+def is_on_disk(value: Any) -> bool:
+    """Return whether reading all of a value or stub needs the store."""
+    return is_cold(value) or paged_bytes(value) > 0
+
+
 def value_digest(value: Any) -> int:
     """Return a 64-bit digest that is the same for equal values, and for a value and its stub."""
     if type(value) is bytes:

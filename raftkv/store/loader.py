@@ -181,6 +181,8 @@ class _FrameLoader:
         """The number of cold values whose keys have been loaded, but not the values themselves."""
         self.data_bytes = 0
         self.has_cold_values = False
+        self._had_pages = False
+        """Whether the writer had pages of the current large value."""
         self.keyspace = Keyspace()
         self.unwritten: list[Packed] = []
         """The values of the last frame that belong on disk. :meth:`flush` must succeed before the next frame."""
@@ -303,7 +305,7 @@ class _FrameLoader:
         try:
             large.joining.send(body[1:])
         except StopIteration as done:
-            self._large, size = None, self.data_bytes - large.start
+            self._large, self._had_pages, size = None, False, self.data_bytes - large.start
             self._targets[large.database].restore(large.key, done.value)
             self._index_and_spill(large.database, bytes([large.kind]), [large.key], [size])
 
@@ -314,7 +316,7 @@ class _FrameLoader:
     def _pager_if_full(self, coming_bytes: int) -> Pager | None:
         assert self._placement is not None
         is_full = self._resident_bytes + coming_bytes > self._placement.resident_bytes
-        return self._placement.store.pager if is_full else None
+        return self._placement.store.pager if is_full or self._had_pages else None
 
     @property
     def has_unwritten(self) -> bool:
@@ -364,7 +366,7 @@ class _FrameLoader:
             raise corrupt_snapshot("a cold value has no key")
         self._awaited -= count
         self.data_bytes += sum(sizes)
-        self.has_cold_values = True
+        self.has_cold_values, self._had_pages = True, not count
         for value in values.values() if TIME_SERIES.number in kinds else ():
             database.index_labels(value.key, packed_labels(value.record) if value.kind == TIME_SERIES.number else ())
 

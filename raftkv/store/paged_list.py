@@ -12,7 +12,7 @@ from operator import eq
 from typing import Any, Final
 
 from raftkv.fast import ListValue, pack_container, pack_parts, split_container, unpack_container, unpack_parts
-from raftkv.store.pages import PAGE_BYTES, Page, Pager, read_pages
+from raftkv.store.pages import PAGE_BYTES, SHORT_PAGE_SHARE, Page, Pager, read_pages
 from raftkv.util.undo import Journaled, UndoLog
 
 _LENGTH_BYTES: Final = 4
@@ -246,7 +246,7 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
 
     # ---------------------------------------------------------------- Pageable
     def fixed_bytes(self) -> int:
-        return 2 * PAGE_BYTES + _INDEX_BYTES * len(self._pages)
+        return 2 * PAGE_BYTES // SHORT_PAGE_SHARE + _INDEX_BYTES * len(self._pages)
 
     def _own_ends(self) -> None:
         """Leave an end to whoever else holds it, such as a reader of :meth:`pieces`."""
@@ -267,6 +267,11 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
                 head.trim(0, len(head) - sum(map(len, runs)))
             else:
                 break
+        for end in (tail, head) if goal - self.paged_bytes == wanted else ():  # each has at most one run left
+            if end and len(record := pack_container(end)) >= pager.page_bytes // SHORT_PAGE_SHARE:
+                at = 0 if end is head else len(self._pages)
+                self._splice(at, at, [Page(pager, record)], [len(end)])
+                end.clear()
         return self.paged_bytes - goal + wanted
 
     def page_in(self) -> None:

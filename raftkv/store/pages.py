@@ -20,6 +20,8 @@ T = TypeVar("T")
 
 PAGE_BYTES: Final = 32 * 1024
 """A page ends with the element that brings it to this size. Smaller ones are quicker to read, but take more memory."""
+SHORT_PAGE_SHARE: Final = 8
+"""A collection that cannot fill a page makes one of at least this fraction."""
 _OVERHEAD_BYTES: Final = 256
 """The memory of a page that is on disk, with its stub and its entry in the collection."""
 _UNWRITTEN_BYTES_MAX: Final = 4 * 1024 * 1024

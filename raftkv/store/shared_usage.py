@@ -15,13 +15,14 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 from contextlib import suppress
-from sys import getsizeof
+from sys import getsizeof, maxsize
 from typing import Any, Final
 
 from raftkv.fast import ColdValue
 from raftkv.store.cold import paged_bytes
 from raftkv.store.database.sharing import SharingTables, items_beyond
 from raftkv.store.memory import DEADLINE_BYTES
+from raftkv.store.pages import Pager
 from raftkv.store.slots import SLOTS
 
 WORK_PER_MS: Final = 300
@@ -41,6 +42,8 @@ class SharedUsage:
         """Whether the databases may have differed before the first lap, which is then as fast as the calls allow."""
         self.used = 0
         """The bytes that no ledger counts."""
+        self.pager: Pager | None = None
+        """If set, it takes the rest of a paged collection that only a base holds, which the tier never chooses."""
         self.swept_slots = 0
         self._by_slot = array("q", bytes(8 * SLOTS))
         self._credit = self._swept_ms = 0
@@ -74,6 +77,9 @@ class SharedUsage:
             size += getsizeof(bucket) if bucket else 0
             holder = next((member for member in family if member.bucket(slot) is bucket), None)
             if holder is None:
+                for _, value in items:
+                    if self.pager is not None and paged_bytes(value):
+                        value.page_out(self.pager, maxsize)
                 size += _measure(first, items)
             elif (ledger := holder.ledger) is not None:
                 for key, value in items:

@@ -40,7 +40,7 @@ from raftkv.fast import (
 )
 from raftkv.fast.sealed_blocks import AS_ENTRIES, AS_IDS, AS_REPLIES
 from raftkv.store.consumers import UNKNOWN, Group
-from raftkv.store.pages import PAGE_BYTES, Pager, PagerIfFull, read_pages
+from raftkv.store.pages import PAGE_BYTES, SHORT_PAGE_SHARE, Pager, PagerIfFull, read_pages
 from raftkv.store.parts import corrupt_snapshot, each_part, pack_parts, unpack_parts
 from raftkv.store.pieces import Joining, Part
 from raftkv.store.stream_blocks import (
@@ -378,7 +378,13 @@ class Stream:
 
     def _load_block(self, parts: Iterable[bytes]) -> None:
         first, names, rows, data = parts
-        fields = tuple(unpack_parts(names)[0]) if names else self.block_at(-1).fields if self.blocks else ()
+        fields = (
+            tuple(unpack_parts(names)[0])
+            if names
+            else self.block_at(len(self.blocks) - 1).fields
+            if self.blocks
+            else ()
+        )
         if not rows and len(first) == len(ID_MIN):
             self.blocks.append(SealedBlock(first, fields, *load_entries(data)))
             return
@@ -730,20 +736,20 @@ class Stream:
 
     def _load_first_page(self) -> None:
         """Keep a queue's oldest entries in memory. An undo log would then keep all that a request removes."""
-        if self._paged.blocks and self._saved is None:
+        if self._paged.blocks and self._saved is None and self.blocks[0].size <= _LOADED_FACTOR * PAGE_BYTES:
             self._load_page(0)
 
     def fixed_bytes(self) -> int:
-        ends = [*self.blocks[: self._paged_range()[0]], *self.blocks[-1:]]
-        size = sum([block.measure() for block in ends if not isinstance(block, PagedBlocks)])
-        return 2 * PAGE_BYTES + size + 8 * len(self.blocks) + sum(map(Group.memory, self.groups.values()))
+        size = sum([self.block_at(number).measure() for number in range(self._paged_range()[0])])
+        return size + PAGE_BYTES // 2 + 8 * len(self.blocks) + sum(map(Group.memory, self.groups.values()))
 
     def page_out(self, pager: Pager, wanted: int) -> int:
         blocks: list[Any] = self.blocks
         start, freed, size = self._paged_range()[1], 0, 0
-        for stop in range(start + 1, len(blocks)):  # the last block stays
+        end = len(blocks) - (start < len(blocks) and blocks[-1].measure() < pager.page_bytes)  # it may grow
+        for stop in range(start + 1, end + 1):
             size += blocks[stop - 1].measure() + sum(map(len, blocks[stop - 1].fields))
-            if size >= pager.page_bytes:
+            if size >= pager.page_bytes // (SHORT_PAGE_SHARE if stop == end and not freed else 1):
                 self._splice(start, stop, [PagedBlocks.of(pager, blocks[start:stop])] * (stop - start))
                 start, freed, size = stop, freed + size, 0
                 if freed >= wanted:

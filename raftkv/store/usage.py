@@ -18,6 +18,7 @@ from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.store.cold import RECORD_BYTES_MAX, SPILL_BYTES_MIN, ColdStore, can_spill, paged_bytes
 from raftkv.store.keyspace import Database
 from raftkv.store.memory import ACCOUNTING_BYTES, DEADLINE_BYTES
+from raftkv.store.pages import Pager
 from raftkv.store.shared_usage import SharedUsage
 from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.registry import value_type_of
@@ -235,6 +236,8 @@ class KeyspaceUsage:
         self._configure = configure
         self.databases: dict[int, MemoryUsage] = {}
         self._shared: SharedUsage | None = None
+        self.pager: Pager | None = None
+        """See :attr:`SharedUsage.pager`."""
         self.used = self.eventual_used = 0
         self.spillable_bytes = 0
         """The part of :attr:`used` that moving values to disk would free."""
@@ -326,6 +329,7 @@ class KeyspaceUsage:
             self._shared = None
             return 0
         self._shared = self._shared or SharedUsage()
+        self._shared.pager = self.pager if databases[0].may_page else None
         self._shared.refresh(families, now_ms)
         return self._shared.used
 

@@ -257,6 +257,7 @@ class MemoryBudget:
         if self.accounting_enabled:
             databases = self._machine.keyspace.with_views(self._views())
             learns = self.settings.maxmemory_policy == LEARNED_POLICY
+            usage.pager = self.cold_store.pager if pages and self.cold_store is not None else None
             usage.refresh(databases, now_ms, effort, spills=tiers, pages=pages, learns=learns)
         self.usages, self.complete = usage.databases, usage.complete
         self.used, self.eventual_used, self.spillable_bytes = usage.used, usage.eventual_used, usage.spillable_bytes

@@ -22,7 +22,7 @@ from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state import Client
 from raftkv.server.runtime import ChildOutput
 from raftkv.server.telemetry import read_resident_bytes
-from raftkv.store.cold import is_cold, read_through
+from raftkv.store.cold import is_on_disk, read_through
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.pieces import LARGE_BYTES
@@ -145,7 +145,7 @@ class ReplicaStream:
     async def _send_large(self) -> float:
         """Send the current values of the round's large keys, and return for how many seconds the fork paused the node."""
         databases, began = self._keyspace().databases, self._monotonic()
-        has_cold = any(is_cold(databases[number].stored(key)) for number, key in self._large)
+        has_cold = any(is_on_disk(databases[number].stored(key)) for number, key in self._large)
         try:
             child = ChildOutput.of("sending large values to a Redis replica", self._large_commands, borrows=has_cold)
         except OSError as error:

@@ -221,6 +221,8 @@ class TierService:
         try:
             if store is not None and store.collect(DELETIONS_PER_TURN) == DELETIONS_PER_TURN:
                 self._continue_later()
+            if store is not None:
+                store.pager.flush()
         except OSError as error:
             if store is not None and error.errno not in {errno.EAGAIN, errno.ENOSPC}:
                 store.on_failure(error)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from xxhash import xxh3_64
@@ -13,9 +14,12 @@ from raftkv.machine.rdb_export import export_rdb
 from raftkv.protocol.encoder import encode_command
 from raftkv.server.redis_replicas import stream
 from raftkv.store.rdb import writer
+from raftkv.util.callbacks import ignore
+from raftkv.util.forked import Loan
 from tests.unit.commands.test_json_memory import MIB, OTHER_TYPES, SHAPES, peak_of, stored
 from tests.unit.history.command_node import Node
 from tests.unit.server.test_cold_copies import spill
+from tests.unit.store.test_pages import filled
 
 FIELDS = [b"%0100d" % number for number in range(50_000)]
 HASH = [b"HSET", b"k", *(word for name in FIELDS for word in (name, name))]
@@ -103,6 +107,14 @@ def test_the_child_sends_the_current_state_to_the_right_databases(is_cold):
     ]
     assert b"".join(sent) == b"".join(map(encode_command, commands))
     assert offset == sum(map(len, sent))
+
+
+def test_the_child_can_read_the_pages_of_a_value(monkeypatch):
+    node, _ = filled("stream")
+    lend = Mock(return_value=Loan(0, ignore, ignore))
+    monkeypatch.setattr("raftkv.util.forked.lenders", [lend])
+    assert follow(node.machine.keyspace, [(0, b"k")], len) > 10 * MIB
+    lend.assert_called_once()
 
 
 def test_a_child_that_fails_ends_the_stream(monkeypatch):

@@ -5,6 +5,7 @@ import errno
 import subprocess
 import sys
 from functools import wraps
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
@@ -128,6 +129,21 @@ async def test_a_backlog_gets_pages_from_cluster_version_11_and_leaves_room_for_
     assert node.budget.used <= MIB
     assert node.tier.stats().cold_keys == 0
     assert node.tier.stats().cold_bytes > 5 * MIB
+
+
+@on_a_loop
+async def test_a_backlog_that_only_the_base_of_a_branch_holds_leaves_memory():
+    def is_released():
+        node.budget.refresh(next(times_ms))
+        return node.tier.stats().pinned_bytes < MIB // 8
+
+    node = TieredNode(version=V11, maxmemory=2 * MIB)
+    assert push_backlog(node)
+    node.lead(commands("BRANCH.CREATE b DB 1", "RPUSH queue x"))
+    node.lead(commands("RPUSH queue y")._replace(database=1))
+    times_ms = count(node.now, 100)
+    assert not is_released()
+    await node.settle(is_released)
 
 
 @on_a_loop

@@ -21,7 +21,7 @@ from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.tier import FixedTier
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.store.cold import ColdStore, is_cold, paged_bytes, value_digest
+from raftkv.store.cold import ColdStore, is_cold, is_on_disk, paged_bytes, value_digest
 from raftkv.store.digest import digest_of
 from raftkv.store.dump import dump
 from raftkv.store.jobs import JobLimits
@@ -221,8 +221,8 @@ def filled(kind):
     return node, tier.store
 
 
-def resident_bytes(node):
-    return value_type_of(node.value()).measure_memory(node.value(), 0) - paged_bytes(node.value())
+def resident_bytes(node, key=b"k"):
+    return value_type_of(value := node.value(key)).measure_memory(value, 0) - paged_bytes(value)
 
 
 @pytest.mark.parametrize("kind", FILLS)
@@ -252,12 +252,30 @@ def test_a_few_long_elements_after_many_short_ones_are_noticed(add):
         assert resident_bytes(node) < 2.5 * MIB
 
 
+@pytest.mark.parametrize(
+    ("add", "count", "width"), [("RPUSH k", 10_001, 4), ("RPUSH k", 3, MIB), ("XADD k * f", 3, MIB)]
+)
+def test_little_of_a_collection_is_left_after_paging_all_of_it(add, count, width):
+    node, store = Node(), ColdStore(MemoryEngine())
+    node.run_fast([f"{add} {'x' * width}"] * count)
+    while node.machine.keyspace.databases[0].page_out(store, b"k", MIB):
+        pass
+    assert resident_bytes(node) < 8 * KIB
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_value_with_pages_keeps_them_in_a_tool_with_ample_memory(kind):
+    copy = Node(FixedTier(ColdStore(MemoryEngine()), 1 << 30))
+    copy.machine.load(filled(kind)[0].machine.dump())
+    assert is_on_disk(copy.value())
+
+
 def test_short_lists_of_long_elements_leave_nothing_pinned():
     node = Node(FixedTier(ColdStore(MemoryEngine()), MIB))
     keys = [b"%d" % number for number in range(10)]
     for key in keys:
         node.send([[b"RPUSH", key, *[key * 600_000] * 3]])
-    assert sum(is_cold(node.value(key)) for key in keys) >= 9
+    assert sum([resident_bytes(node, key) for key in keys if not is_cold(node.value(key))]) <= MIB
     assert node.send([[b"LINDEX", key, b"1"] for key in keys]) == [key * 600_000 for key in keys]
 
 
