@@ -140,7 +140,8 @@ class _Cluster:
             at = rng.randrange(len(step.groups)) if step.groups else 0  # never last, where an alarm must be
             if machine.shards.number is None:  # after the definitions and the session, which both shards then share
                 mine, at = [orders.Enlist(number, _DIRECTORY)], 2
-            parts, locked = transaction_groups(machine, step, number), locked_contents(machine)
+            held = {**machine.transactions.prepared}
+            parts, locked = transaction_groups(machine, step, number), locked_contents(machine, held)
             groups = [*step.groups[:at], *map(orders.order_group, mine), *shared[number], *parts, *step.groups[at:]]
             if machine.shards.number is None and not number:
                 groups[at:at] = self._before_sharding
@@ -153,7 +154,7 @@ class _Cluster:
             shard.apply(step._replace(groups=groups))
             if machine.shards.outgoing == move:
                 check_equal("a frozen slot has changed", before, live_contents(machine.keyspace, now_ms, frozen))
-            check_locks_held(locked, machine)
+            check_locks_held(locked, machine, held)
             _check_no_foreign_keys(machine)
         for slot in _SLOTS:
             if all(machine.shards.map.owner(slot) == machine.shards.number for machine in machines):

@@ -22,6 +22,7 @@ from raftkv.machine.idempotency import DIGEST_BYTES
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.transaction_orders import Once, Part, TransactionId, TransactionOrder
+from raftkv.machine.shards.transactions import Prepared
 from raftkv.serialization import encode_msgpack
 from raftkv.store.slots import key_slot
 from raftkv.versions import OPEN_ROUNDS
@@ -78,10 +79,10 @@ def _group(order: TransactionOrder, rng: Random) -> Group:
     return control_group(orders.TRANSACTIONS, bytes(data))
 
 
-def locked_contents(machine: StateMachine) -> dict[TransactionId, Contents]:
-    """Return the keys that each prepared transaction has locked, including those that have expired."""
+def locked_contents(machine: StateMachine, held: dict[TransactionId, Prepared]) -> dict[TransactionId, Contents]:
+    """Return the keys that each of some prepared parts has locked, including those that have expired."""
     found = {}
-    for transaction, prepared in machine.transactions.prepared.items():
+    for transaction, prepared in held.items():
         slots = prepared.slots
         if slots is None:
             slots = [slot for database in machine.keyspace.databases if database.size for slot in database.used_slots()]
@@ -92,8 +93,10 @@ def locked_contents(machine: StateMachine) -> dict[TransactionId, Contents]:
     return found
 
 
-def check_locks_held(before: dict[TransactionId, Contents], machine: StateMachine) -> None:
+def check_locks_held(
+    before: dict[TransactionId, Contents], machine: StateMachine, held: dict[TransactionId, Prepared]
+) -> None:
     """Check that no key has changed under a lock that was held when :func:`locked_contents` returned ``before``."""
-    for transaction, contents in locked_contents(machine).items():
-        if changed := differences(before.get(transaction, contents), contents):
+    for transaction, contents in locked_contents(machine, held).items():  # a later round may have locked more
+        if transaction in machine.transactions.prepared and (changed := differences(before[transaction], contents)):
             raise CheckError("a locked key has changed", str(changed))

@@ -170,7 +170,9 @@ class Atomicity:
         for transaction, prepared in state.prepared.items():
             if any(states[slot] != LOCKED for slot in prepared.slots or ()):
                 raise Violation("moved too early", f"shard {number} does not hold all slots of {transaction}")
-        for transaction, values in locked_contents(machine).items() if machine.tier is None else ():  # or it would load
+        for transaction, values in (
+            locked_contents(machine, machine.transactions.prepared).items() if machine.tier is None else ()
+        ):  # or it would load
             if changed := differences(shard.values.setdefault(transaction, values), values):
                 raise Violation("locked key changed", f"{changed}, under the lock of {transaction}")
 
