@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftkv.health import assess_shards
+from raftkv.machine.shards.directory import Autopilot
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.routing import route
 from raftkv.server.http_api.schemas import Strict, Text, to_bytes
@@ -95,6 +96,12 @@ class PlacedKeys(Struct):
     shard: int
 
 
+class Balancing(Autopilot, frozen=True):
+    """The settings of automatic balancing, and its last plans."""
+
+    verdict: Annotated[str, Meta(description="What it has made of its last reading.")] = ""
+
+
 class Shards(Struct):
     """All shards, as the serving node finds them."""
 
@@ -102,6 +109,7 @@ class Shards(Struct):
     revision: Annotated[int, Meta(description="Rises with every change to the list of shards or the plan.")]
     phase: Literal["idle", "preparing", "moving", "finishing"]
     force: Annotated[bool, Meta(description="Whether the plan also moves slots above 16 MiB.")]
+    autopilot: Annotated[Balancing | None, Meta(description="Null while automatic balancing is off.")]
     shards: list[ShardStatus]
     placed: list[PlacedKeys]
     plan: list[PlannedTransfer]
