@@ -136,6 +136,8 @@ class Host(SlotData, Protocol):
 @versioned
 def veto_as_shard(host: Host, number: int, _version: int) -> str | None:
     """Return why a group cannot become the shard ``number``, with the remedy, or None if it can."""
+    if number and host.keyspace.use.named:  # its clients would keep numbers that stand for other names in the cluster
+        return "it has created databases of its own; start it with empty directories"
     return host.sharding_veto() if number else placement_veto(host.keyspace)
 
 

@@ -35,6 +35,8 @@ async def select_new(context: ServerContext, name: str) -> Reply:
             f"'{name}={node.settings.databases[name]}' in the setting databases contradicts a database that was created "
             "on first use; remove it from the setting. INFO server lists the names"
         )
+    if refusal := node.shards.data_refusal():
+        raise CommandError(refusal)
     await completed(node.replicator.read_barrier)
     if name not in database_names(node):
         if client.rights is not None and not any(client.rights.may_run(one) for one in TABLE.values() if one.write):

@@ -325,7 +325,7 @@ class Administration:
         machine = self._replica.machine
         is_empty = not (machine.eventual or any(database.size for database in machine.keyspace.databases))
         members = self._replica.status().members
-        veto = self.veto or machine.sharding_veto()
+        veto = self.veto or veto_as_shard(machine, 1, machine.cluster_version)
         return Candidate(members, machine.cluster_version, machine.shards.directory_number, is_empty, now_ms, veto)
 
 

@@ -70,3 +70,17 @@ def test_names_hold_on_every_shard(make_sharded):
     for name, value in (("before", b"before"), ("after", b"after"), ("new", None), (0, None)):
         with RaftKV(sharded[0].addresses, db=name) as db:
             assert [*map(db.get, keys)] == [value] * len(keys)
+
+
+def test_a_node_that_awaits_its_shard_creates_no_name(make_cluster):
+    cluster = make_cluster(1, create_databases=True, shard_only=True)
+    with cluster.connect(0) as connection, pytest.raises(RaftKVError, match="shard_only"):
+        connection.request("SELECT", "mine")
+
+
+def test_a_group_with_its_own_names_cannot_become_a_shard(make_sharded):
+    sharded = make_sharded(1, spares=1, fsync="no", create_databases=True)
+    with sharded[1].connect(0) as connection:
+        connection.request("SELECT", "mine")
+    with pytest.raises(RaftKVError, match="created databases of its own"):
+        sharded.add(1)
