@@ -124,7 +124,7 @@ class Options(TlsOptions):
     password: str | None = field(default=None, repr=False)
     """The user's password."""
     db: int | str = 0
-    """The database's number, or a name from the servers' ``databases`` setting."""
+    """The database's number, or a name from the servers' ``databases`` setting. With ``create_databases``, any name."""
     client_name: str = ""
     """The name under which CLIENT LIST shows the connections."""
     max_connections: int = 64

@@ -1,4 +1,4 @@
-"""A value that is too large to move through the RAM stays in memory, and so stops growing at maxmemory."""
+"""A value that is too large to move through the RAM gets pages, or else stays in memory and stops growing at maxmemory."""
 
 from __future__ import annotations
 
@@ -12,16 +12,19 @@ from tests.forks import NEW_INTERPRETER
 from tests.integration.conftest import wait_for_version
 
 
-def test_a_growing_queue_is_refused_and_can_be_drained(make_cluster):
+def test_a_growing_hash_is_refused_and_can_be_drained_but_a_queue_goes_on(make_cluster):
     cluster = make_cluster(nodes=1, start=False, **resources.SETTINGS)
     cluster.start_patched(0, NEW_INTERPRETER + resources.AS_IF_CAPPED)
     cluster.wait_ready()
     wait_for_version(cluster)
     jobs = [Random(number).randbytes(10_000) for number in range(100)]
     with redis.Redis(port=cluster.ports[0]) as client:
+        batches = [{100 * batch + at: job for at, job in enumerate(jobs)} for batch in range(40)]
         with pytest.raises(redis.OutOfMemoryError):
-            [client.rpush("queue", *jobs) for _ in range(40)]
+            [client.hset("hash", mapping=batch) for batch in batches]
         assert client.info("tiering")["tier_cold_keys"] == 0
-        while client.exists("queue"):
-            assert client.lpop("queue", 100) == jobs
-        assert client.rpush("queue", *jobs) == 100
+        while client.exists("hash"):
+            assert client.hmget("hash", fields := [*batches.pop(0)]) == jobs
+            client.hdel("hash", *fields)
+        assert [client.rpush("queue", *jobs) for _ in range(40)][-1] == 4000
+        assert all(client.lpop("queue", 100) == jobs for _ in range(40))

@@ -104,7 +104,7 @@ def test_shutdown_transfers_leadership_before_closing_clients_and_closes_the_log
             record(calls, "leadership", group.replica_service, "drain")
             record(calls, "replicas", node.replicas, "stop")
             record(calls, "watches", node.watch_service, "stop")
-            record(calls, "eventual", node.eventual, "close")
+            record(calls, "eventual", node.eventual, "stop")
             record(calls, "raft", group.raft, "stop")
             record(calls, "directory", group._directory, "close")
             record(calls, "sockets", node.batch_reader, "close")

@@ -325,6 +325,7 @@ def test_only_buckets_and_channels_go_by_the_hash_slot():
         "server/connections/routing.py",
         "server/handover.py",
         "server/http_api/key_search.py",
+        "server/memory/eviction_function.py",
         "server/proxy/beside_transaction.py",
         "server/proxy/spanning.py",
         "server/proxy/subscriptions.py",
