@@ -54,7 +54,7 @@ KINDS: Final = {
     "list": Kind(
         lambda _at: ("RPUSH", "k", os.urandom(ELEMENT_BYTES)),
         lambda at: f"LINDEX k {at}",
-        lambda _length: [f"RPUSH k {_ELEMENT}", "LPOP k"],
+        lambda _length: [f"RPUSH k {_ELEMENT} ; LPOP k"],
     ),
     "stream": Kind(
         lambda at: ("XADD", "k", f"{at}-1", "f", os.urandom(ELEMENT_BYTES)),
@@ -91,8 +91,9 @@ class LargeCollections(Tiering):
     def _load(self, system: LoadedSystem, lines: list[str], pipeline: int = 1) -> Callable[[float], Sample]:
         path = self.run.directory / "requests"
         path.write_text("".join(line + "\n" for line in lines))
+        expect = "*1" if lines[0].startswith("XRANGE") else "$1"  # an entry, an element or an ID
         load = partial(
-            tools.resp, system.port, "set", keys=1, clients=CLIENTS, pipeline=pipeline, lines=path, expect=""
+            tools.resp, system.port, "set", keys=1, clients=CLIENTS, pipeline=pipeline, lines=path, expect=expect
         )
         return lambda seconds: verified(system, load(seconds=seconds))
 

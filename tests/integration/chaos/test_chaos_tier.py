@@ -42,6 +42,11 @@ def test_every_fault(tmp_path, nemesis, shards):
 
 
 @pytest.mark.soak
+def test_a_queue_that_is_larger_than_memory(tmp_path):
+    valid_run(tmp_path, "-w", "backlog", "-n", "kill,partition,snapshots,members", "--time", str(scaled(30)))
+
+
+@pytest.mark.soak
 def test_every_linearizable_workload(tmp_path):
     names = ",".join(
         name for name, workload in workloads.WORKLOADS.items() if name != "mixed" and not workload.eventual

@@ -24,7 +24,8 @@ def test_a_growing_hash_is_refused_and_can_be_drained_but_a_queue_goes_on(make_c
             [client.hset("hash", mapping=batch) for batch in batches]
         assert client.info("tiering")["tier_cold_keys"] == 0
         while client.exists("hash"):
-            assert client.hmget("hash", fields := [*batches.pop(0)]) == jobs
+            fields = [*batches.pop(0)]
+            assert client.hmget("hash", fields) == jobs
             client.hdel("hash", *fields)
         assert [client.rpush("queue", *jobs) for _ in range(40)][-1] == 4000
         assert all(client.lpop("queue", 100) == jobs for _ in range(40))
