@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator
 from itertools import chain, filterfalse, pairwise
 from typing import Final
 
-from raftkv.store.timeseries.bucket_values import Items, derived, points_between, values_between
+from raftkv.store.timeseries.bucket_values import Items, converted, derived, points_between, values_between
 from raftkv.store.timeseries.samples import Sample, Samples
 
 _SCALE: Final = 2.0**64
 
 
 def _scaled(values: Items[float]) -> Items[float]:
-    return derived(values, lambda: (value / _SCALE for value in values))
+    return converted(values, lambda run: [value / _SCALE for value in run])
 
 
 def _total(values: Items[float]) -> float:
@@ -42,7 +42,7 @@ def _variance(values: Items[float], correction: int) -> float:
     if len(values) == 1:
         return 0.0
     mean = _mean(values)
-    squares = derived(values, lambda: ((offset := value - mean) * offset for value in values))
+    squares = converted(values, lambda run: [(offset := value - mean) * offset for value in run])
     return _total(squares) / (len(values) - correction)
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, starmap
+from itertools import chain, islice, starmap
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from raftkv.store.timeseries.samples import Sample, Samples
+from raftkv.store.timeseries.samples import CHUNK_SAMPLES, Sample, Samples
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -51,6 +51,19 @@ def derived(items: Items[Any], generate: Callable[[], Iterable[T]]) -> Items[T]:
     return _Generated(generate) if type(items) is _Generated else [*generate()]
 
 
+def converted(items: Items[T], convert: Callable[[Iterable[T]], list[T]]) -> Items[T]:
+    """Like :func:`derived`, but faster, given a function that converts each of any run of the items."""
+    if not isinstance(items, _Generated):
+        return convert(items)
+
+    def generate() -> Iterator[T]:
+        rest = iter(items)
+        while batch := convert(islice(rest, CHUNK_SAMPLES)):
+            yield from batch
+
+    return _Generated(generate)
+
+
 def values_between(samples: Samples, first: int, last: int) -> Items[float]:
     if len(samples) <= HELD_SAMPLES_MAX or (count := samples.count(first, last)) <= HELD_SAMPLES_MAX:
         return samples.between(first, last)[1]
@@ -61,12 +74,9 @@ def values_between(samples: Samples, first: int, last: int) -> Items[float]:
 
 def points_between(samples: Samples, first: int, last: int) -> Items[Sample]:
     """Return the samples in a range whose value is not NaN."""
-
-    def generate() -> Iterable[Sample]:
-        return chain.from_iterable(starmap(_points, samples.walk(first, last, reverse=False)))
-
-    is_long = len(samples) > HELD_SAMPLES_MAX and samples.count(first, last) > HELD_SAMPLES_MAX
-    return _Generated(generate) if is_long else [*generate()]
+    if len(samples) <= HELD_SAMPLES_MAX or samples.count(first, last) <= HELD_SAMPLES_MAX:
+        return [*_points(*samples.between(first, last))]
+    return _Generated(lambda: chain.from_iterable(starmap(_points, samples.walk(first, last, reverse=False))))
 
 
 def _points(times: Iterable[int], values: Iterable[float]) -> Iterable[Sample]:
