@@ -1,8 +1,8 @@
 """Decides which slots autopilot moves. It does no I/O and keeps no state.
 
-Memory and load may call for opposite moves, so both are judged by one cost: the sum of the squares of each shard's
+Memory and load may call for opposite moves, so both are combined in one cost: the sum of the squares of each shard's
 deviations from the mean. The planner proposes moves for one of them, and only the part that lowers the cost is kept. A
-cost that only falls cannot lead back to an earlier layout, so under a steady workload the moves end.
+cost that only falls cannot lead back to an earlier layout, so with constant readings the moves end.
 
 Proposals come from the last reading, but must lower the cost in each of the recent ones. That rejects bursts, hot spots
 that wander, and gains that exist only in the sampling error.
@@ -87,7 +87,7 @@ class _Measure:
 
 
 class Assessment:
-    """Judges the present owners of the slots by the recent readings, of which the last is the newest."""
+    """Measures how uneven the shards are in the recent readings, which are given oldest first, and proposes moves."""
 
     def __init__(self, owners: Sequence[int], readings: Sequence[Reading], limits: Limits) -> None:
         self._owners, self._limits, self._sizes = owners, limits, readings[-1].memory
