@@ -78,8 +78,7 @@ class EagerTier:
         for database in databases:
             keys = [key for bucket in self._buckets(database) for key in bucket]
             for key in keys if self._pages and database.may_page else ():
-                if not is_cold(database.stored(key)):
-                    database.page_out(self.store, key, _ALL)
+                database.page_out(self.store, key, _ALL)
             database.spill(self.store, [key for key in keys if not paged_bytes(database.stored(key))])
         self.store.pager.flush()
         items: dict[int, tuple[bytes, int]] = {}

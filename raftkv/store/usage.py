@@ -209,9 +209,11 @@ class MemoryUsage:
             self._set_pageable(key, 0)
 
     def page_out(self, store: ColdStore, key: bytes, wanted: int) -> int:
-        """Call :meth:`Database.page_out`, and account for it. The sizes must be up to date."""
+        """Call :meth:`Database.page_out`, and account for it."""
         freed = self.database.page_out(store, key, wanted)
         value, size = self.database.stored(key), self.ledger.row(key)[0] - freed
+        if type(value) is ColdValue:  # a database that shares it has spilled it since the last update
+            return 0
         if key in self._large and wanted <= freed < self.pageable.get(key, 0) // DRIFT:
             self._resize(key, value, size)
             self._large[key], self._remeasure_queue[key] = (self._resident_length(key, value), size), None

@@ -11,7 +11,7 @@ from raftkv.store.cold import ColdStore, matches, pack, paged_bytes, read_throug
 from raftkv.store.database.sharing import SharingTables
 from raftkv.store.pages import Pageable
 from raftkv.store.slots import key_slot
-from raftkv.store.value_types.registry import value_type_of
+from raftkv.store.value_types.registry import BY_CLASS
 
 
 class TieredTables(SharingTables):
@@ -65,7 +65,8 @@ class TieredTables(SharingTables):
 
     def page_out(self, store: ColdStore, key: bytes, wanted: int) -> int:
         """Move about ``wanted`` bytes of a collection into pages, and return the memory freed. See :attr:`may_page`."""
-        if (paged := value_type_of(self.stored(key)).pageable(self.stored(key))) is None:
+        value_type = BY_CLASS.get(type(self.stored(key)))  # None for a stub
+        if value_type is None or (paged := value_type.pageable(self.stored(key))) is None:
             return 0
         if paged is not self.stored(key):
             self._replace_everywhere(key, self.stored(key), paged)

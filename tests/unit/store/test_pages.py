@@ -27,9 +27,11 @@ from raftkv.store.dump import dump
 from raftkv.store.jobs import JobLimits
 from raftkv.store.loader import IncrementalLoader
 from raftkv.store.parts import little_endian
+from raftkv.store.spilling import Spiller
 from raftkv.store.timeseries import bucket_values
 from raftkv.store.timeseries.aggregation import AGGREGATORS, aggregate
 from raftkv.store.timeseries.samples import Samples
+from raftkv.store.usage import KeyspaceUsage
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import LATEST
 from tests.repetition import scaled, soak_after
@@ -268,6 +270,21 @@ def test_a_value_with_pages_keeps_them_in_a_tool_with_ample_memory(kind):
     copy = Node(FixedTier(ColdStore(MemoryEngine()), 1 << 30))
     copy.machine.load(filled(kind)[0].machine.dump())
     assert is_on_disk(copy.value())
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_value_that_a_branch_and_its_parent_both_count_is_spilled_once(kind):
+    node, usage, spiller = Node(), KeyspaceUsage(Random(0)), Spiller(ColdStore(MemoryEngine()))
+    keyspace = node.machine.keyspace
+    node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(100)), f"BRANCH.CREATE b DB {BRANCH}"])
+    usage.refresh(keyspace.databases, 1, spills=True, pages=True)
+    node.send(["DEL k", LIMIT], TXN, BRANCH)  # the rollback enters the shared value in the branch's ledger
+    usage.refresh(keyspace.databases, 2, spills=True, pages=True)
+    before = digest_of(keyspace)
+    while spiller.spill(usage.databases.values(), MIB):
+        pass
+    assert is_cold(node.value())
+    assert digest_of(keyspace) == before
 
 
 def test_short_lists_of_long_elements_leave_nothing_pinned():
