@@ -16,6 +16,8 @@ from raftkv.store.pages import PAGE_BYTES
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 
 _ALL: Final = 1 << 30
+_PAGED_BYTES: Final = (_ALL, _ALL, 1, 300)
+"""A small amount leaves elements in memory beside the pages."""
 
 
 class _RecordingEngine(MemoryEngine):
@@ -48,7 +50,7 @@ class EagerTier:
     def __init__(self, resident_bytes: int = 0, *, accounts: bool = False, page_bytes: int = 0) -> None:
         self.engine = _RecordingEngine()
         self.store = ColdStore(self.engine)
-        self._pages = page_bytes > 0
+        self._pages, self._rng = page_bytes > 0, Random(page_bytes)  # noqa: S311 -- seeded on purpose
         self.store.pager.page_bytes = page_bytes or PAGE_BYTES
         self._resident_bytes = resident_bytes
         self._usage = KeyspaceUsage(Random(0), _index_all_sizes) if accounts else None  # noqa: S311 -- seeded on purpose
@@ -78,7 +80,7 @@ class EagerTier:
         for database in databases:
             keys = [key for bucket in self._buckets(database) for key in bucket]
             for key in keys if self._pages and database.may_page else ():
-                database.page_out(self.store, key, _ALL)
+                database.page_out(self.store, key, self._rng.choice(_PAGED_BYTES))
             database.spill(self.store, [key for key in keys if not paged_bytes(database.stored(key))])
         self.store.pager.flush()
         items: dict[int, tuple[bytes, int]] = {}

@@ -43,7 +43,7 @@ class Comparison:
         """Return the change to a key whose base is ``kept``, or None if there is none or the parent has made it too."""
         keyspace, branch, parent = self._keyspace, self.branch, self.parent
         base = None if kept is None else kept.current(keyspace)
-        theirs = fingerprint(keyspace, branch.stored(key), branch.expiries.get(key))
+        theirs = fingerprint(keyspace, branch.stored(key), branch.expiries.get(key), kept)
         if base is None and theirs is None and branch.stored(key) is not None:
             return None  # it has expired like its base, and only awaits removal
         # Once the base has expired, a side that lacks the data may have deleted or changed it before. So it is a
@@ -53,7 +53,7 @@ class Comparison:
         )
         if theirs == base and not is_outlived:
             return None
-        ours = fingerprint(keyspace, parent.stored(key), parent.expiries.get(key))
+        ours = fingerprint(keyspace, parent.stored(key), parent.expiries.get(key), kept)
         if theirs == ours:
             return None
         kind = DELETED if theirs is None else ADDED if base is None else CHANGED

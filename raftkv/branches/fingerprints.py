@@ -6,17 +6,22 @@ or cold, and it ignores the order of set members and hash fields. Whatever has e
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from raftkv.fast import HashValue
 from raftkv.rules import versioned
-from raftkv.store.cold import value_digest
+from raftkv.store.cold import RECORD_BYTES_MAX, is_cold, value_digest
+from raftkv.store.digest import has_summed_digests
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
+from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.store.value_types.tables import TableType
+
+_SUMMED: Final = 256
+"""Is added to the type's number in a fingerprint that was taken with summed digests."""
 
 
 class Fingerprint(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -45,7 +50,7 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
     def current(self, keyspace: Keyspace) -> Fingerprint | None:
         """Return the fingerprint that the key would have now if no command had changed it."""
         if self.expiring_hash:
-            return fingerprint(keyspace, EXPIRING_HASH.unpack(self.expiring_hash), self.expires_ms)
+            return fingerprint(keyspace, EXPIRING_HASH.unpack(self.expiring_hash), self.expires_ms, self)
         if _has_passed(keyspace, self.expires_ms):
             return None
         return Fingerprint(self.type_number, self.digest, self.expires_ms)
@@ -66,7 +71,7 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
         value = database.without_expired_fields(database.raw(key))
         fields = value.fields if type(value) is ExpiringHash else value
         expired = (name for name, at_ms in kept.deadlines.items() if at_ms <= keyspace.now_ms)
-        return type(fields) is HashValue and any(name in fields for name in expired)
+        return isinstance(fields, HASH.value_class | HASH.paged_class) and any(name in fields for name in expired)
 
 
 @versioned
@@ -75,8 +80,13 @@ def _pack_hash(keyspace: Keyspace, value: ExpiringHash) -> bytes:
     return EXPIRING_HASH.pack(live) if type(live) is ExpiringHash else b""
 
 
-def fingerprint(keyspace: Keyspace, value: Any, expires_ms: int | None) -> Fingerprint | None:
-    """Return the fingerprint of a stored value or stub at the keyspace's time, or None if it is missing or expired."""
+def fingerprint(
+    keyspace: Keyspace, value: Any, expires_ms: int | None, like: Fingerprint | None = None
+) -> Fingerprint | None:
+    """Return the fingerprint of a stored value or stub at the keyspace's time, or None if it is missing or expired.
+
+    It can be compared with ``like``, even if that was taken under an earlier cluster version.
+    """
     if value is None or _has_passed(keyspace, expires_ms):
         return None
     if type(value) is ExpiringHash and _has_passed(keyspace, value.first_ms):
@@ -84,7 +94,16 @@ def fingerprint(keyspace: Keyspace, value: Any, expires_ms: int | None) -> Finge
         if not value.has_live_fields(keyspace.now_ms):
             return None
         value = value.without_expired(keyspace.now_ms)
-    return Fingerprint(value_type_of(value).number, value_digest(value), expires_ms)
+    sums = has_summed_digests(keyspace) and (like is None or like.type_number >= _SUMMED or _is_huge(keyspace, value))
+    return Fingerprint(value_type_of(value).number + _SUMMED * sums, value_digest(value, sums), expires_ms)
+
+
+def _is_huge(keyspace: Keyspace, value: Any) -> bool:
+    """Return whether a value may be too large for the earlier digest, which sorts it. It then counts as changed."""
+    limits, kind = keyspace.job_limits, value_type_of(value)
+    if limits is None or not limits.command_bytes_max or is_cold(value) or not isinstance(kind, TableType):
+        return False
+    return kind.string_bytes(value) > max(limits.request_bytes_max, RECORD_BYTES_MAX)
 
 
 def _has_passed(keyspace: Keyspace, at_ms: int | None) -> bool:

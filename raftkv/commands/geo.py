@@ -13,12 +13,14 @@ from typing import Final, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
 from raftkv.commands.events import emits, emits_or_deletes
+from raftkv.commands.held_values import may_be_paged
+from raftkv.commands.paged_reads import counted, members_near
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX, elements_max
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError, LimitError
-from raftkv.fast import ZSet, decode_score, members_near
+from raftkv.fast import ZSet, decode_score
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES, STEPS
 from raftkv.geo import geohash
 from raftkv.geo.geohash import EXACT, FAST, WHOLE_MAP, Shape, Sphere
@@ -306,6 +308,8 @@ class _Search:
         is_estimated = is_exact and 0 < self.count <= _ESTIMATED_COUNT_MAX
         area = bounds, simple, is_exact and not is_estimated
         found = _matches_in_cells(ctx, zset, shape.cells(sphere), area, self._measure(shape, sphere))
+        if may_be_paged(ctx):
+            found = counted(ctx, found, lambda match: len(match[0]))
         if self.any:
             found = islice(found, self.count)
         try:

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftkv.commands.held_values import may_be_paged
+from raftkv.commands.paged_reads import counted, in_steps, require_strings
 from raftkv.commands.registry import Context
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand
@@ -23,6 +25,8 @@ from raftkv.store.expiring_hash import LiveFields
 SMALL_MAX: Final = 128
 """Collections up to this size are returned in one call regardless of COUNT, like the compact encodings of Redis."""
 _SPACE: Final = 1 << 32
+_WINDOW_NAMES: Final = 16
+"""With tiering, about this many names are read before they are counted."""
 
 
 @versioned
@@ -35,10 +39,15 @@ def scan_page(
     """
     size = len(names)
     if size <= SMALL_MAX:
+        require_strings(ctx, names)
         return 0, list(names)
     ctx.require_elements(min(count, size), PAIR_BYTES, of=(names,))
     end = cursor + (_SPACE * count // size or 1)
-    page = names.names_by_crc(cursor, end) if end < _SPACE else names.names_by_crc(min(cursor, _SPACE), _SPACE)
+    window = min(cursor, _SPACE), min(end, _SPACE)
+    if may_be_paged(ctx):
+        page = [*counted(ctx, in_steps(names.names_by_crc, *window, _SPACE * _WINDOW_NAMES // size), len)]
+    else:
+        page = names.names_by_crc(*window)
     page = sorted(page) if len(page) <= SMALL_MAX else sort_strings(page, len(page))
     ctx.examined += len(page)
     return (end if end < _SPACE else 0), page

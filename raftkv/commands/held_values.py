@@ -92,13 +92,15 @@ def check_held_values(ctx: Context, keys: Iterable[bytes]) -> int:
     return examined
 
 
-def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: int = 1) -> None:
+def charge_pinning(
+    ctx: Context, key: bytes, value: Any, refusal: str, factor: int = 1, *, is_pageable: bool = False
+) -> None:
     """Count a value of which ``factor`` times its size is about to stay in memory for good. Raise LimitError with
     ``refusal`` if memory is full, or if this entry has already pinned half of the free memory that the leader has
     logged. The other half is for the next entry, which the leader may have proposed with the same figure.
     """
     limits = ctx.keyspace.job_limits
-    if limits is None or not limits.command_bytes_max or not can_spill(key, value):
+    if limits is None or not limits.command_bytes_max or not (is_pageable or can_spill(key, value)):
         return
     size = element_bytes(value) if is_container(value) else direct_bytes(b"", value) - KEY_BYTES
     if size < SPILL_BYTES_MIN or (ctx.db_index, key) in ctx.pinned_keys:

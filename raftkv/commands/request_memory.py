@@ -135,9 +135,13 @@ class RequestMemory:
         return None
 
     def require_elements(self, count: int, each: int, collections: Sequence[Any]) -> None:
-        """Raise LimitError unless ``count`` elements fit as objects and in a reply. They are measured only if it matters."""
+        """Raise LimitError unless ``count`` elements fit as objects and in a reply. They are measured only if it matters,
+        and with tiering by the command (:mod:`raftkv.commands.paged_reads`).
+        """
         size = count * (each + _ENCODED_BYTES)
         self.require(size)
+        if self.tiers:
+            return
         extra_max = 2 * _SHARED_BYTES * sum([min(count, len(collection)) for collection in collections])
         if self.held - self.room + size + _STRING_COPIES * extra_max > self.limit:
             self.require(size + _STRING_COPIES * sum([_extra_bytes(collection, count) for collection in collections]))

@@ -16,14 +16,16 @@ from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
 from raftkv.commands.hash_scan import scan_cost, scan_set_page
+from raftkv.commands.held_values import may_be_paged
 from raftkv.commands.key_finders import counted_keys
+from raftkv.commands.paged_reads import require_each, require_strings, select_members
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions, shrinking_draws
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
-from raftkv.fast import IndexedSet, ZSet, select_members
+from raftkv.fast import IndexedSet, ZSet
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.rules import versioned
 from raftkv.util.chunking import unique
@@ -136,6 +138,7 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
 def smembers(ctx: Context, argv: Argv) -> Reply:
     members = ctx.db.typed(argv[1], IndexedSet) or ()
     ctx.require_elements(len(members), of=(members,))
+    require_strings(ctx, members)
     return SetReply(members)
 
 
@@ -255,11 +258,22 @@ def spop(ctx: Context, argv: Argv) -> Reply:
         return SetReply()
     ctx.take_elements(min(count, len(members)), of=(members,))
     if count >= len(members):
+        require_strings(ctx, members)
         db.delete(key)
         return SetReply(members)
-    popped = SetReply([members.pop_at(at) for at in shrinking_draws(ctx.rng, len(members), count)])
+    draws = shrinking_draws(ctx.rng, len(members), count)
+    require_each(ctx, members.names_at, _positions_before(draws, len(members)))
+    popped = SetReply([members.pop_at(at) for at in draws])
     db.touch(key)
     return popped
+
+
+def _positions_before(draws: list[int], size: int) -> Iterator[int]:
+    """Yield where the members are now that popping at these positions would return."""
+    moved: dict[int, int] = {}
+    for last, at in zip(range(size - 1, -1, -1), draws, strict=False):
+        yield moved.get(at, at)
+        moved[at] = moved.get(last, last)
 
 
 @command(
@@ -285,7 +299,8 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return []
     ctx.require_elements(min(count, len(members)), PAIR_BYTES, of=(members,))
-    picked = members.names_at(positions(ctx.rng, len(members), count))
+    require_each(ctx, members.names_at, drawn := positions(ctx.rng, len(members), count))
+    picked = members.names_at(drawn)
     check_repeated(count, picked)
     return picked
 
@@ -303,12 +318,14 @@ def _intersection(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     """Return the intersection, in the order of the smallest set (the first such set on a tie)."""
     smallest, *others = sorted(sets, key=len)
     ctx.require_elements(len(smallest), of=(smallest,))
+    require_strings(ctx, smallest)
     return compress(smallest, select_members(smallest, others, True))
 
 
 def _union(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     """Return the union, in order of first appearance."""
     ctx.require_elements(sum(map(len, sets)), 2 * ELEMENT_BYTES, of=sets)
+    require_strings(ctx, chain.from_iterable(sets))
     if len(sets) == 2 and len(sets[0]) > _HASHED_MAX:
         return chain(sets[0], compress(sets[1], select_members(sets[1], sets[:1], False)))
     return unique(chain.from_iterable(sets))
@@ -317,17 +334,20 @@ def _union(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
 def _difference(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     """Return the members found only in the first set, in that set's order."""
     ctx.require_elements(len(sets[0]), PAIR_BYTES, of=sets[:1])
+    require_strings(ctx, sets[0])
     return compress(sets[0], select_members(sets[0], sets[1:], False))
 
 
-def count_common(sets: Sequence[IndexedSet | ZSet], limit: int) -> int:
+def count_common(ctx: Context, sets: Sequence[IndexedSet | ZSet], limit: int) -> int:
     """Return the size of an intersection, but at most ``limit`` unless that is 0."""
     smallest, *others = sorted(sets, key=len)
     if 0 < limit <= (tried := len(smallest) // _TRIED_SHARE):
-        members = islice(smallest.scores if isinstance(smallest, ZSet) else smallest, tried)
+        members = islice(getattr(smallest, "scores", smallest), tried)
         common = (1 for member in members if all(member in other for other in others))
         if sum(islice(common, limit)) == limit:
             return limit
+    if may_be_paged(ctx):  # which bounds the pages that are read
+        ctx.require_elements(len(smallest))
     return min(select_members(smallest, others, True).count(1), limit or len(smallest))
 
 
@@ -453,7 +473,7 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
     if not limit:
         smallest = min(sets, key=len)
         ctx.require_elements(len(smallest), of=(smallest,))
-    return count_common(sets, limit)
+    return count_common(ctx, sets, limit)
 
 
 def _parse_limit(args: list[bytes]) -> int:

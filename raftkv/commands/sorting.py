@@ -18,6 +18,7 @@ from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, synta
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.lists import require_range
+from raftkv.commands.paged_reads import require_span, require_strings
 from raftkv.commands.registry import Argv, Command, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.slots import check_pattern, leaves_slot
@@ -226,15 +227,18 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     if options.unsorted:
         ctx.require_elements(stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES, of=(value,))
         if kind == "zset":
+            require_span(ctx, value, *span)
             members: list[bytes] = value.members(*span)
             return members[::-1] if options.descending else members
         if not orders_sets:
+            require_strings(ctx, islice(value, start, stop))
             return list(islice(value, start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
     if kind == "list":
         require_range(ctx, value, 0, len(value), PAIR_BYTES + ELEMENT_BYTES)
     else:
         ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES, of=(value,))
+        require_strings(ctx, value)
     keys = None if by is None else map(_lookup(ctx, by, value), value)
     ordered = sort_strings(value, stop, keys, None if alpha else _number, options.descending)
     del ordered[:start]

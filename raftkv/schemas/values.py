@@ -18,6 +18,7 @@ from raftkv.schemas.cost import VISIT_STEPS
 from raftkv.schemas.nodes import Node
 from raftkv.schemas.violations import Search
 from raftkv.store.keyspace import type_name
+from raftkv.store.paged_containers import PagedHash
 from raftkv.work import WorkBudget
 
 _BOOLEANS: Final = {b"true": True, b"True": True, b"1": True, b"false": False, b"False": False, b"0": False}
@@ -90,7 +91,7 @@ def as_json(value: Any, root: Node, work: WorkBudget) -> Any:
     if type(value) is Document:
         work.spend(value.parsed_bytes)
         return value.open()[0]
-    if type(value) is HashValue:
+    if type(value) in {HashValue, PagedHash}:
         return {name: _typed(raw, _types(nodes), work) for name, raw, nodes in _fields(value, root, work)}
     if (kind := type_name(value)) != "string":
         raise NotJsonError(f"a schema needs a JSON document, a hash or a string, not a {kind}")
@@ -112,7 +113,7 @@ def text_readings(stored: Any, refused: Any, root: Node, work: WorkBudget) -> li
     """
     if type(stored) is Document:
         return []
-    if type(stored) is not HashValue:
+    if type(stored) not in {HashValue, PagedHash}:
         return [_as_text(bytes(stored))] if "string" in root.types and type(refused) is not str else []
     accepts, possible, favored = Search(work).accepts, {}, {}
     for name, raw, nodes in _fields(stored, root, work):

@@ -84,13 +84,19 @@ def is_on_disk(value: Any) -> bool:
     return is_cold(value) or paged_bytes(value) > 0
 
 
-def value_digest(value: Any) -> int:
+def content_digest(value: Any, sums: bool) -> bytes:
+    """Return the 16-byte digest of a value in memory. ``sums`` is :func:`raftkv.store.digest.has_summed_digests`."""
+    value_type = value_type_of(value)
+    return (sums and value_type.summed_digest(value)) or value_type.digest(value)
+
+
+def value_digest(value: Any, sums: bool = True) -> int:
     """Return a 64-bit digest that is the same for equal values, and for a value and its stub."""
     if type(value) is bytes:
         return xxh3_64_intdigest(value)
     if type(value) is ColdValue:
         return value.digest
-    return int.from_bytes(value_type_of(value).digest(value)[:8], "little")
+    return int.from_bytes(content_digest(value, sums)[:8], "little")
 
 
 def matches(stub: ColdValue, value: Any) -> bool:

@@ -3,7 +3,8 @@
 Two replicas that applied the same entries have the same digest. Barring a 64-bit collision within a slot, equal digests
 mean equal keys, types, values and expiry times in every database, including expired keys that are not yet removed. The
 digest does not depend on how the state was reached: keys, hash fields and set members are sorted, sorted sets are
-ordered by (score, member), and lists by position.
+ordered by (score, member), and lists by position. The hashes of the elements of a large hash, set or sorted set are added
+up instead, because it may not fit into memory.
 
 Only slots that changed since the last call are rehashed, at about half a microsecond per 64-byte key. A branch takes the
 digests of the slots that it still shares from its parent. :func:`scan` and
@@ -22,6 +23,7 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from typing import Any, Final, TypeAlias
 
 from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
@@ -29,7 +31,8 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 from raftkv.errors import BAD_VALUES_MAX, BadValue, ColdReadError
 from raftkv.fast import KeyTable
 from raftkv.indexes.definitions import Definition, definitions_of
-from raftkv.store.cold import read_through, value_digest
+from raftkv.rules import versioned
+from raftkv.store.cold import content_digest, read_through, value_digest
 from raftkv.store.extensions import copied_databases, extensions_of
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.parts import hash_parts, little_endian
@@ -39,35 +42,41 @@ from raftkv.store.value_types.registry import LONG_STRING_NUMBER, value_type_of
 
 _LONG_BYTES: Final = 64 * 1024
 """Strings of at least this length are hashed separately, to avoid concatenating a slot into one huge copy."""
-_Form: TypeAlias = Callable[[dict[bytes, Any], dict[bytes, int]], int]
+_Form: TypeAlias = Callable[[dict[bytes, Any], dict[bytes, int], bool], int]
 
 
 # ------------------------------------------------------------------ one value
-def _kind_and_payload(value: Any) -> tuple[int, bytes]:
+@versioned
+def has_summed_digests(_keyspace: Keyspace) -> bool:
+    """Return whether :meth:`ValueType.summed_digest` applies, which is passed on as ``sums``."""
+    return True
+
+
+def _kind_and_payload(value: Any, sums: bool) -> tuple[int, bytes]:
     """Return the type tag and the bytes that represent a value in the state digest.
 
     A short string represents itself. Any other value is represented by its 16-byte hash.
     """
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (LONG_STRING_NUMBER, xxh3_128_digest(value))
-    kind = value_type_of(value)
-    return kind.number, kind.digest(value)
+    return value_type_of(value).number, content_digest(value, sums)
 
 
 # ------------------------------------------------------------------ one slot
-def slot_digest(database: Database, slot: int) -> int:
+def slot_digest(database: Database, slot: int, sums: bool = True) -> int:
     """Return the 64-bit digest of all keys in ``slot``, or 0 for an empty slot."""
     table = database.bucket(slot)
-    return _bucket_digest(dict(table.items()), table.deadlines())
+    return _bucket_digest(dict(table.items()), table.deadlines(), sums)
 
 
-def _table_digest(table: KeyTable) -> int:
-    return _tolerant_digest(dict(table.items()), table.deadlines()) if table else 0
+def _table_digest(table: KeyTable, sums: bool) -> int:
+    return _tolerant_digest(dict(table.items()), table.deadlines(), sums) if table else 0
 
 
 def _tolerant_digest(
     bucket: dict[bytes, Any],
     deadlines: dict[bytes, int],
+    sums: bool,
     failed: dict[bytes, Exception] | None = None,
     form: _Form | None = None,
 ) -> int:
@@ -76,12 +85,12 @@ def _tolerant_digest(
     If hashing a value raises an exception, only the key's name is hashed, and the key is recorded in ``failed``.
     """
     try:
-        return (form or _bucket_digest)(bucket, deadlines)
+        return (form or _bucket_digest)(bucket, deadlines, sums)
     except (MemoryError, ColdReadError):
         raise  # not caused by the value, and not reproducible on other replicas
     except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
         if len(bucket) > 1:
-            each = (_tolerant_digest({key: bucket[key]}, deadlines, failed, form) for key in sorted(bucket))
+            each = (_tolerant_digest({key: bucket[key]}, deadlines, sums, failed, form) for key in sorted(bucket))
             return xxh3_64_intdigest(little_endian(array("Q", each)))
         (key,) = bucket
         if failed is not None and len(failed) < BAD_VALUES_MAX:
@@ -89,7 +98,7 @@ def _tolerant_digest(
         return xxh3_64_intdigest(key)
 
 
-def _bucket_digest(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int:
+def _bucket_digest(bucket: dict[bytes, Any], deadlines: dict[bytes, int], sums: bool) -> int:
     if not bucket:
         return 0
     keys = sorted(bucket)
@@ -97,7 +106,7 @@ def _bucket_digest(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int
     kinds = b""
     if set(map(type, values)) != {bytes} or max(map(len, values)) >= _LONG_BYTES:
         # Cold values are hashed as they are read, because one slot may hold more than fits into memory.
-        tagged = [_kind_and_payload(value) for _, value in read_through(enumerate(values))]
+        tagged = [_kind_and_payload(value, sums) for _, value in read_through(enumerate(values))]
         kinds = bytes(kind for kind, _ in tagged) if any(kind for kind, _ in tagged) else b""
         values = [payload for _, payload in tagged]
     count = len(keys)
@@ -105,13 +114,14 @@ def _bucket_digest(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int
     return xxh3_64_intdigest(b"".join((head, kinds, *keys, *values, _expiry_bytes(deadlines, keys))))
 
 
-def _digest_of_digests(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int:
+def _digest_of_digests(bucket: dict[bytes, Any], deadlines: dict[bytes, int], sums: bool) -> int:
     keys = sorted(bucket)
     values = [bucket[key] for key in keys]
     if set(map(type, values)) == {bytes}:
         kinds, digests = bytes(len(values)), map(xxh3_64_intdigest, values)
     else:
-        kinds, digests = bytes([value_type_of(value).number for value in values]), map(value_digest, values)
+        kinds = bytes([value_type_of(value).number for value in values])
+        digests = map(value_digest, values, repeat(sums))
     head = struct.pack(f"<I{len(keys)}I{len(keys)}Q", len(keys), *map(len, keys), *digests)
     return xxh3_64_intdigest(b"".join((head, kinds, *keys, _expiry_bytes(deadlines, keys))))
 
@@ -164,10 +174,14 @@ class StateDigest:
         """
         self._keyspace = keyspace
         self._slots: dict[int, array[int]] = {}
+        self._sums = False
 
     def full(self) -> str:
         """Update the cache and return the digest of the whole state as 32 hex digits."""
-        slots = self._slots
+        slots, sums = self._slots, has_summed_digests(self._keyspace)
+        if sums != self._sums:
+            slots.clear()
+            self._sums = sums
         for index, database, source in _sources_first(self._keyspace):
             dirty = database.take_dirty()
             if not database.size:
@@ -184,7 +198,7 @@ class StateDigest:
                     cached[slot] = slots[source][slot]
                 dirty = [slot for slot in dirty if slot in differing]
             for slot in dirty:
-                cached[slot] = _table_digest(database.bucket(slot))
+                cached[slot] = _table_digest(database.bucket(slot), sums)
         parts = [struct.pack("<B", index) + little_endian(slots[index]) for index in sorted(slots)]
         return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(self._keyspace)]))
 
@@ -197,7 +211,7 @@ class StateDigest:
         parts: list[bytes] = []
         for index, database in enumerate(self._keyspace.databases):
             if database.size:
-                digests = array("Q", [_table_digest(database.bucket(slot)) for slot in slots])
+                digests = array("Q", [_table_digest(database.bucket(slot), sums=False) for slot in slots])
                 if any(digests):
                     parts += [struct.pack("<B", index), little_endian(digests)]
         return xxh3_128_digest(b"".join([*parts, _non_key_digest(self._keyspace)]))
@@ -216,7 +230,7 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
     This is meant for a forked child: it avoids copy-on-write of the pages that hold strings.
     """
     parts = [_non_key_digest(keyspace, cached=False)]
-    form = _digest_of_digests if by_value_digests else _bucket_digest
+    form, sums = _digest_of_digests if by_value_digests else _bucket_digest, has_summed_digests(keyspace)
     by_database: dict[int, array[int]] = {}
     for index, database, source in _sources_first(keyspace):
         if database.size or database.expires_count:
@@ -228,7 +242,7 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
                 digests, slots = by_database[source][:], database.differing_slots(keyspace.databases[source])
             for slot in slots:
                 table = database.bucket(slot)
-                digests[slot] = _tolerant_digest(table.detach(), table.deadlines(), failed, form) if table else 0
+                digests[slot] = _tolerant_digest(table.detach(), table.deadlines(), sums, failed, form) if table else 0
             by_database[index] = digests
             parts += [struct.pack("<Bqq", index, database.size, database.expires_count), little_endian(digests)]
             bad += [BadValue.of(index, key, error) for key, error in failed.items()][: BAD_VALUES_MAX - len(bad)]
@@ -237,11 +251,11 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
 
 def digest_of(keyspace: Keyspace) -> str:
     """Compute the same digest as :meth:`StateDigest.full` from the data alone, without a cache."""
-    parts: list[bytes] = []
+    parts, sums = list[bytes](), has_summed_digests(keyspace)
     for index, database in enumerate(keyspace.databases):
         if database.size:
             digests = array("Q", bytes(8 * SLOTS))
             for slot in database.used_slots():
-                digests[slot] = slot_digest(database, slot)
+                digests[slot] = slot_digest(database, slot, sums)
             parts += [struct.pack("<B", index), little_endian(digests)]
     return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(keyspace)]))

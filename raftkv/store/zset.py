@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from raftkv.fast import ZSet
+
+_READ_AT_ONCE: Final = 64
 
 
 @dataclass(slots=True)
@@ -72,7 +76,7 @@ def span_of_members(zset: ZSet, bounds: LexRange, *, reverse: bool = False, skip
         return 0, 0
     score = zset.at(0)[1]
     if score != zset.at(len(zset) - 1)[1]:
-        return _span_of_unordered(list(zset), bounds, reverse=reverse, skip=skip)
+        return _span_of_unordered(zset, bounds, reverse=reverse, skip=skip)
     start, stop = 0, len(zset)
     if bounds.low is not None:
         start = zset.count_before(score, _successor(bounds.low) if bounds.low_open else bounds.low)
@@ -86,16 +90,23 @@ def _successor(member: bytes) -> bytes:
     return member + b"\x00"
 
 
-def _span_of_unordered(members: list[bytes], bounds: LexRange, *, reverse: bool, skip: int) -> tuple[int, int]:
-    if not bounds.above_low(members[-1]) or not bounds.below_high(members[0]):
+def _members_from(zset: ZSet, first: int, *, reverse: bool) -> Iterator[tuple[int, bytes]]:
+    """Yield the positions and members from ``first`` on, counted from either end. They may not fit into memory together."""
+    count = len(zset)
+    for start in range(first, count, _READ_AT_ONCE):
+        stop = min(start + _READ_AT_ONCE, count)
+        members = zset.members(count - stop, count - start)[::-1] if reverse else zset.members(start, stop)
+        yield from enumerate(members, start)
+
+
+def _span_of_unordered(zset: ZSet, bounds: LexRange, *, reverse: bool, skip: int) -> tuple[int, int]:
+    count = len(zset)
+    if not bounds.above_low(zset.at(count - 1)[0]) or not bounds.below_high(zset.at(0)[0]):
         return 0, 0
-    if reverse:
-        members.reverse()
     enters, stays = (bounds.below_high, bounds.above_low) if reverse else (bounds.above_low, bounds.below_high)
-    count = len(members)
-    entry = next((at for at in range(count) if enters(members[at])), count)
-    if entry == count or not stays(members[entry]):
+    entry = next((found for found in _members_from(zset, 0, reverse=reverse) if enters(found[1])), None)
+    if entry is None or not stays(entry[1]):
         return 0, 0
-    first = min(entry + skip, count)
-    end = next((at for at in range(first, count) if not stays(members[at])), count)
+    first = min(entry[0] + skip, count)
+    end = next((at for at, member in _members_from(zset, first, reverse=reverse) if not stays(member)), count)
     return (count - end, count - first) if reverse else (first, end)

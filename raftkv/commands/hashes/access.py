@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from raftkv.commands.registry import Context
 from raftkv.errors import WrongTypeError
 from raftkv.fast import HashValue
 from raftkv.store.expiring_hash import ExpiringHash, LiveFields
+from raftkv.store.paged_containers import PagedHash
+from raftkv.store.value_types.hashes import HASH
 
 Hash: TypeAlias = HashValue | ExpiringHash
+"""A ``PagedHash`` passes for a ``HashValue``."""
+_HASH_CLASSES: Final[tuple[type, ...]] = HashValue, ExpiringHash, PagedHash
 
 
 def hash_at(ctx: Context, key: bytes) -> Hash | None:
     """Return the stored hash, or None if the key is missing. Raises WrongTypeError."""
-    value = ctx.db.get(key)
-    if value is None or isinstance(value, HashValue) or type(value) is ExpiringHash:
+    value: Hash | None = ctx.db.get(key)
+    if value is None or isinstance(value, _HASH_CLASSES):
         return value
     raise WrongTypeError
 
@@ -81,7 +85,8 @@ def expire(ctx: Context, key: bytes, value: Hash | None, names: Collection[bytes
     if at_ms <= ctx.keyspace.now_ms:
         remove(ctx, key, value, names)
     elif value is not None and names:
-        expiring = value if isinstance(value, ExpiringHash) else ExpiringHash(value, {})
+        # The fields return from their pages, because expiry must not wait for the disk.
+        expiring = value if isinstance(value, ExpiringHash) else ExpiringHash(HASH.in_memory(value), {})
         expiring.set_deadline(names, max(at_ms, 1))  # 0 means no deadline, and is in the future while an AOF loads
         ctx.db.update_hash(key, expiring)
 

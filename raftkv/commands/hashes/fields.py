@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
@@ -10,6 +11,7 @@ from raftkv.commands.events import emits
 from raftkv.commands.hash_scan import alternated, scan_cost, scan_page
 from raftkv.commands.hashes.access import fields_at, fields_of, hash_at, put, remove
 from raftkv.commands.hashes.options import parse_fields
+from raftkv.commands.paged_reads import require_each, require_strings, require_values
 from raftkv.commands.random_draws import REPEATS_MAX, check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
@@ -115,6 +117,7 @@ def hdel(ctx: Context, argv: Argv) -> Reply:
 def hgetdel(ctx: Context, argv: Argv) -> Reply:
     value = hash_at(ctx, argv[1])
     names, live = parse_fields(argv), fields_of(ctx, value)
+    require_values(ctx, live, names)
     found = {name: live[name] for name in names if name in live}
     remove(ctx, argv[1], value, found)
     return [found.pop(name, None) for name in names]
@@ -199,6 +202,7 @@ def hget(ctx: Context, argv: Argv) -> Reply:
 def hmget(ctx: Context, argv: Argv) -> Reply:
     fields = fields_at(ctx, argv[1])
     ctx.require_elements(len(argv), PAIR_BYTES)
+    require_values(ctx, fields, argv[2:])
     return [fields.get(field) for field in argv[2:]]
 
 
@@ -217,7 +221,9 @@ _READ_ALL: Final[dict[str, Any]] = {
 @command("HGETALL", summary="Get all fields and values of a hash.", **_READ_ALL)
 def hgetall(ctx: Context, argv: Argv) -> Reply:
     # Return a copy: inside a transaction, the reply is encoded only after later commands have run.
-    return dict(_all_fields(ctx, argv[1], PAIR_BYTES).items())
+    fields = _all_fields(ctx, argv[1], PAIR_BYTES)
+    require_strings(ctx, chain.from_iterable(fields.items()))
+    return dict(fields.items())
 
 
 def _all_fields(ctx: Context, key: bytes, each: int) -> HashValue | LiveFields:
@@ -228,12 +234,15 @@ def _all_fields(ctx: Context, key: bytes, each: int) -> HashValue | LiveFields:
 
 @command("HKEYS", summary="Get the field names of a hash.", **_READ_ALL)
 def hkeys(ctx: Context, argv: Argv) -> Reply:
-    return list(_all_fields(ctx, argv[1], ELEMENT_BYTES))
+    require_strings(ctx, fields := _all_fields(ctx, argv[1], ELEMENT_BYTES))
+    return list(fields)
 
 
 @command("HVALS", summary="Get the values of a hash.", **_READ_ALL)
 def hvals(ctx: Context, argv: Argv) -> Reply:
-    return list(_all_fields(ctx, argv[1], ELEMENT_BYTES).values())
+    fields = _all_fields(ctx, argv[1], ELEMENT_BYTES)
+    require_strings(ctx, fields.values())
+    return list(fields.values())
 
 
 @command(
@@ -288,7 +297,9 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
 def _random_fields(ctx: Context, fields: HashValue | LiveFields, count: int) -> list[bytes]:
     """Draw ``count`` distinct fields, or ``-count`` with replacement."""
     if type(fields) is not LiveFields:
-        return fields.names_at([draw(ctx.rng, len(fields))] if count == -1 else positions(ctx.rng, len(fields), count))
+        drawn = [draw(ctx.rng, len(fields))] if count == -1 else positions(ctx.rng, len(fields), count)
+        require_each(ctx, fields.names_at, drawn)
+        return fields.names_at(drawn)
     stored, live = fields.stored, len(fields)
     # A position among the live fields can be found only by visiting all. So draw among all fields, and skip the expired.
     # With few live fields, the number of draws that this needs would be the greater cost.
@@ -325,12 +336,15 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     if not fields or count == 0:
         return []
     ctx.require_elements(min(count, len(fields)), PAIR_BYTES, of=(fields,))
-    if with_values and count > 0 and isinstance(fields, HashValue):  # this case only saves lookups
-        return Pairs(fields.items_at(positions(ctx.rng, len(fields), count)))
+    if with_values and count > 0 and not isinstance(fields, LiveFields):  # this case only saves lookups
+        drawn = positions(ctx.rng, len(fields), count)
+        require_each(ctx, lambda at: fields.items_at(at)[0], drawn)
+        return Pairs(fields.items_at(drawn))
     picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)
     if not with_values:
         return picked
+    require_values(ctx, fields, picked)
     check_repeated(count, map(fields.__getitem__, picked))
     return Pairs((field, fields[field]) for field in picked)
 
@@ -359,4 +373,5 @@ def hscan(ctx: Context, argv: Argv) -> Reply:
         page = list(filter(options.match, page))
     if options.names_only:
         return [b"%d" % cursor, [*page]]
+    require_values(ctx, fields, page)
     return [b"%d" % cursor, alternated(page, map(fields.__getitem__, page))]

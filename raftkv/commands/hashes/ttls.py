@@ -9,13 +9,17 @@ from raftkv.commands import costs
 from raftkv.commands.events import HASH, del_if_missing
 from raftkv.commands.hashes.access import Hash, deadlines_of, expire, fields_of, hash_at, persist, put
 from raftkv.commands.hashes.options import TIME_OPTIONS, Options, parse_expire, parse_fields, parse_get_or_set
-from raftkv.commands.held_values import charge_pinning
+from raftkv.commands.held_values import charge_pinning, may_be_paged
+from raftkv.commands.paged_reads import require_values
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, ExecutedCommand, Write, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
+from raftkv.store.sizes import element_bytes
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
+from raftkv.store.value_types.hashes import HASH as HASH_TYPE
+from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import V8
 
 _NO_FIELD, _NO_TTL, _SKIPPED, _CHANGED, _DELETED = range(-2, 3)
@@ -43,7 +47,9 @@ def _check_supported(ctx: Context, options: Options) -> None:
 def _check_room(ctx: Context, key: bytes, value: Hash | None, options: Options) -> None:
     """Call this before a command changes anything, if it gives fields the deadline in ``options``."""
     if options.at_ms is not None and options.at_ms > ctx.keyspace.now_ms:
-        charge_pinning(ctx, key, value, _NO_ROOM)
+        if is_pageable := may_be_paged(ctx) and value is not None and value_type_of(value) is HASH_TYPE:
+            ctx.require_memory(element_bytes(value))
+        charge_pinning(ctx, key, value, _NO_ROOM, is_pageable=is_pageable)
 
 
 def _ttl_events(write: Write, options: Options) -> Iterator[Event]:
@@ -216,6 +222,7 @@ def hgetex(ctx: Context, argv: Argv) -> Reply:
     options = parse_get_or_set(argv, ctx.now_ms, sets=False)
     _check_supported(ctx, options)
     live = fields_of(ctx, value)
+    require_values(ctx, live, options.fields)
     found = {field: live[field] for field in options.fields if field in live}
     take = found.copy().pop if options.at_ms is not None and options.at_ms <= ctx.keyspace.now_ms else found.get
     if found:

@@ -19,6 +19,7 @@ from raftkv.indexes.schema import NUMERIC
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.serialization import encode_json
 from raftkv.store.cold import is_cold
+from raftkv.store.expiring_hash import LiveFields
 from raftkv.store.keyspace import Database
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
@@ -49,7 +50,7 @@ def loader(
             return value
         work.spend(_LOAD_STEPS)
         fields = db.live_fields(value)
-        if type(fields) is not HashValue:  # a view that hides expired fields
+        if type(fields) is LiveFields:
             work.spend(len(value))
             return HashValue(fields)
         return fields

@@ -13,21 +13,23 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from itertools import compress, repeat
+from itertools import chain, compress, repeat
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.key_finders import counted_keys, stored_keys
+from raftkv.commands.paged_reads import require_strings, select_members
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.sets import count_common
 from raftkv.commands.traits import Growth, NewOptions
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import IndexedSet, ZSet, select_members, sort_strings
+from raftkv.fast import IndexedSet, ZSet, sort_strings
 from raftkv.protocol.replies import Pairs, Reply
 from raftkv.rules import versioned
+from raftkv.store.paged_containers import PagedSet, PagedZSet
 from raftkv.versions import V8
 
 Aggregate: TypeAlias = Callable[[float, float], float]
@@ -36,6 +38,7 @@ Folded: TypeAlias = "dict[bytes, float]"
 
 SET_SCORE: Final = 1.0
 """The score of a member of a plain set."""
+_SET_CLASSES: Final[tuple[type, ...]] = ZSet, IndexedSet, PagedZSet, PagedSet
 
 
 class Form(Enum):
@@ -114,10 +117,10 @@ class _Unscored(Mapping[bytes, float]):
 # -------------------------------------------------------------------- parsing
 def _set_at(ctx: Context, key: bytes) -> ZSet | IndexedSet:
     """Return a sorted set or set, empty for a missing key. Raises WrongTypeError."""
-    found = ctx.db.get(key)
+    found: ZSet | IndexedSet | None = ctx.db.get(key)
     if found is None:
         return ZSet()
-    if isinstance(found, (ZSet, IndexedSet)):
+    if isinstance(found, _SET_CLASSES):
         return found
     raise WrongTypeError
 
@@ -139,7 +142,7 @@ def _parse(ctx: Context, argv: Argv, at: int, form: Form, *, weighted: bool) -> 
 def _parse_options(
     ctx: Context, sets: list[ZSet | IndexedSet], args: list[bytes], form: Form, *, weighted: bool
 ) -> Request:
-    inputs = [found.scores if isinstance(found, ZSet) else _Unscored(found) for found in sets]
+    inputs = [found.scores if hasattr(found, "scores") else _Unscored(found) for found in sets]
     weights, with_scores, limit = [1.0] * len(inputs), False, 0
     aggregate = b"SUM"
     at = 0
@@ -212,9 +215,10 @@ Fold: TypeAlias = Callable[[Request], Folded]
 
 
 def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
-    sizes = [*map(len, request.inputs)]
-    most = sum(sizes) if fold is _union else min(sizes) if fold is _intersection else sizes[0]
-    ctx.require_elements(most, PAIR_BYTES + ELEMENT_BYTES, of=request.inputs)
+    inputs = request.inputs
+    held = inputs if fold is _union else [min(inputs, key=len) if fold is _intersection else inputs[0]]
+    ctx.require_elements(sum(map(len, held)), PAIR_BYTES + ELEMENT_BYTES, of=inputs)
+    require_strings(ctx, chain.from_iterable(held))
     return fold(request)
 
 
@@ -357,4 +361,4 @@ def zdiffstore(ctx: Context, argv: Argv) -> Reply:
 )
 def zintercard(ctx: Context, argv: Argv) -> Reply:
     request = _parse(ctx, argv, 1, Form.COUNT, weighted=False)
-    return count_common(request.sets, request.limit)
+    return count_common(ctx, request.sets, request.limit)

@@ -18,6 +18,7 @@ from raftkv.commands.args import format_float, parse_float, parse_int, parse_mpo
 from raftkv.commands.events import ZSET, emits, multi_pop_events
 from raftkv.commands.hash_scan import SMALL_MAX, alternated, scan_cost, scan_page
 from raftkv.commands.key_finders import counted_keys
+from raftkv.commands.paged_reads import require_each, require_span, require_strings
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
@@ -345,7 +346,8 @@ def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) 
     """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
     count = min(count, size := len(zset))
     ctx.take_elements(count, PAIR_BYTES, of=(zset,))
-    popped = zset.pop_span(0, count) if lowest else zset.pop_span(size - count, size)[::-1]
+    require_span(ctx, zset, *(span := (0, count) if lowest else (size - count, size)))
+    popped = zset.pop_span(*span) if lowest else zset.pop_span(*span)[::-1]
     if popped:
         ctx.db.touch_or_drop(key, zset)
     return popped
@@ -438,7 +440,9 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     if zset is None or count == 0:
         return []
     ctx.require_elements(min(count, len(zset)), PAIR_BYTES, of=(zset,))
-    entries = zset.items_at(positions(ctx.rng, len(zset), count))
+    drawn = positions(ctx.rng, len(zset), count)
+    require_each(ctx, lambda at: zset.items_at(at)[0][:1], drawn)
+    entries = zset.items_at(drawn)
     check_repeated(count, (member for member, _ in entries))
     return Pairs(entries) if with_scores else [member for member, _ in entries]
 
@@ -464,6 +468,7 @@ def zscan(ctx: Context, argv: Argv) -> Reply:
     options = parse_scan_options(ctx, argv[3:], b"NOSCORES")
     scores = zset.scores
     if len(scores) <= SMALL_MAX:
+        require_strings(ctx, scores)
         cursor, page = 0, list(zset)
     else:
         cursor, page = scan_page(ctx, scores, cursor, options.count)

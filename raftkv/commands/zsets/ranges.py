@@ -13,6 +13,8 @@ from typing import Any, Final, Literal, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
+from raftkv.commands.held_values import may_be_paged
+from raftkv.commands.paged_reads import require_span
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand, Growth
@@ -110,6 +112,7 @@ class Query:
             if 0 <= self.limit < stop - start:
                 start, stop = (stop - self.limit, stop) if reverse else (start, start + self.limit)
         ctx.require_elements(stop - start, PAIR_BYTES, of=(zset,))
+        require_span(ctx, zset, start, stop)
         found = zset.slice(start, stop) if self.with_scores else zset.members(start, stop)
         if reverse:
             found.reverse()
@@ -253,6 +256,8 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     start, stop = span_of(zset, bounds)
     if (removed := stop - start) <= 0:
         return 0
+    if may_be_paged(ctx):  # which bounds the pages that are changed
+        ctx.require_elements(removed, PAIR_BYTES)
     ctx.hold_memory(removed * PAIR_BYTES)
     zset.remove_span(start, stop)
     ctx.db.touch_or_drop(key, zset)

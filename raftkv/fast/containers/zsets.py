@@ -44,7 +44,7 @@ LAZY_MAX: Final = 16_384
 _SCORE: Final = itemgetter(0)
 
 
-class _Counts:
+class FenwickTree:
     """A Fenwick tree over chunk lengths, with updates, prefix sums and rank lookups in O(log chunks).
 
     Source: P. Fenwick, A New Data Structure for Cumulative Frequency Tables (1994).
@@ -97,7 +97,7 @@ class _OrderedIndex:
         self._scores: list[array[float]] = []
         self._members: list[list[bytes]] = []
         self._lasts: list[tuple[float, bytes]] = []
-        self._counts: _Counts | None = None
+        self._counts: FenwickTree | None = None
         """The chunk lengths, rebuilt by the first rank query after a chunk was added or removed."""
         entries = _sorted_entries(scores)
         while part := [*islice(entries, CHUNK)]:
@@ -235,9 +235,9 @@ class _OrderedIndex:
         high = bisect_right(scores, score, low)
         return bisect_left(self._members[chunk], member, low, high)
 
-    def _ranks(self) -> _Counts:
+    def _ranks(self) -> FenwickTree:
         if self._counts is None:
-            self._counts = _Counts(map(len, self._members))
+            self._counts = FenwickTree(map(len, self._members))
         return self._counts
 
     def _locate(self, rank: int) -> tuple[int, int]:

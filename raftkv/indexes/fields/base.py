@@ -27,7 +27,7 @@ def source_of(value: Any, *, on_json: bool) -> Any:
     if on_json:
         return value.open() if type(value) is Document else None
     fields = getattr(value, "fields", value)  # a hash with field TTLs wraps its fields
-    return fields if type(fields) is HashValue else None
+    return fields if type(fields) is HashValue or getattr(fields, "plain_class", None) is HashValue else None
 
 
 class FieldIndex(ABC):

@@ -7,13 +7,12 @@ from itertools import chain, islice
 from typing import Any
 
 from raftkv.errors import WrongTypeError
-from raftkv.fast import ColdValue, HashValue, KeyTable, ListValue
+from raftkv.fast import ColdValue, HashValue, KeyTable
 from raftkv.store.database.undoing import LONG_STRING_BYTES, UndoableTables
 from raftkv.store.expiring_hash import ExpiringHash, LiveFields
-from raftkv.store.paged_list import PagedList
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ValueType
-from raftkv.store.value_types.registry import value_type_of
+from raftkv.store.value_types.registry import PLAIN_CLASSES, value_type_of
 
 
 class ReadableDatabase(UndoableTables):
@@ -94,7 +93,7 @@ class ReadableDatabase(UndoableTables):
         Raises WrongTypeError if the key holds another type.
         """
         value = self.get(key)
-        if value is not None and type(value) is not kind and not (kind is ListValue and type(value) is PagedList):
+        if value is not None and type(value) is not kind and PLAIN_CLASSES.get(type(value)) is not kind:
             raise WrongTypeError
         return value
 

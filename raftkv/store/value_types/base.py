@@ -199,6 +199,12 @@ class ValueType(ABC, Generic[T]):
         """Return the 16-byte hash of :meth:`digest_parts`."""
         return hash_generated(self.digest_parts, value)
 
+    def summed_digest(self, _value: T, /) -> bytes | None:
+        """Return what replaces :meth:`digest` from cluster version 11, if the value is too large to be sorted in memory.
+        It is the sum of the hashes of the elements.
+        """
+        return None
+
     # ------------------------------------------------------------ tiering
     def pageable(self, _value: T, /) -> Pageable | None:
         """Return the form of a value that can move to disk in pages, if the type has one. If that is not the value itself,

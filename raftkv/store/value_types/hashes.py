@@ -7,17 +7,20 @@ from functools import partial
 from itertools import chain, islice, tee
 from typing import ClassVar, Final, TypeAlias
 
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
+
 from raftkv.fast import HashValue
 from raftkv.fast.plain_rdb import PAIRS
+from raftkv.store.paged_containers import PagedHash
 from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
-from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
-from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType, pack_if_short
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, pack_if_short
 from raftkv.store.value_types.registry import register
+from raftkv.store.value_types.tables import TableType
 
 _Field: TypeAlias = tuple[bytes, bytes]
 
-_ELEMENT_BYTES: Final = 120
 _LISTPACK_ENTRIES_MAX: Final = 512
 
 
@@ -25,12 +28,15 @@ def _read(reader: Reader) -> Iterator[_Field]:
     return read_elements(reader, PAIRS, lambda: (reader.string(), reader.string()))
 
 
-class HashType(ContainerType[HashValue]):
+class HashType(TableType[HashValue]):
     """A hash without field TTLs. Its elements are (field, value) pairs."""
 
     name = command_group = "hash"
     value_class = HashValue
+    paged_class = PagedHash
+    other_classes = (PagedHash,)
     number = 2
+    fixed_element_bytes = 120
     empty_bytes = 64
     index_bytes = 45
     rdb_type = 4
@@ -42,17 +48,19 @@ class HashType(ContainerType[HashValue]):
     }
 
     def encoding(self, value: HashValue, /) -> bytes:
-        small = (
-            len(value) <= _LISTPACK_ENTRIES_MAX and max(map(len, [b"", *value, *value.values()])) <= LISTPACK_BYTES_MAX
-        )
+        lengths = map(len, chain.from_iterable(value.items()))
+        small = len(value) <= _LISTPACK_ENTRIES_MAX and all(map(LISTPACK_BYTES_MAX.__ge__, lengths))
         return b"listpack" if small else b"hashtable"
 
     def digest_parts(self, value: HashValue, /) -> Iterable[bytes]:
         names, again = tee(in_order(value))
         return chain.from_iterable(zip(names, map(value.__getitem__, again), strict=True))
 
-    def element_bytes(self, value: HashValue, /) -> int:
-        return _ELEMENT_BYTES * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
+    def element_hashes(self, value: HashValue, /) -> Iterable[int]:
+        return (xxh3_128_intdigest(content, xxh3_64_intdigest(name)) for name, content in value.items())
+
+    def plain_string_bytes(self, value: HashValue, /) -> int:
+        return sum(map(len, value)) + sum(map(len, value.values()))
 
     def objects(self, value: HashValue, count: int, /) -> Iterable[bytes]:
         return chain.from_iterable(islice(value.items(), count))
@@ -67,7 +75,7 @@ class HashType(ContainerType[HashValue]):
         return [[b"HSET", key, *chain.from_iterable(elements)]]
 
     def write_rdb(self, value: HashValue, /) -> Iterator[bytes]:
-        return write_strings(chain.from_iterable(value.items()), len(value))
+        return self._write_strings(value, chain.from_iterable(value.items()))
 
 
 HASH: Final = register(HashType())

@@ -28,6 +28,8 @@ class RdbEncoding(NamedTuple):
 
 
 BY_CLASS: Final[dict[type[Any], ValueType[Any]]] = {}
+PLAIN_CLASSES: Final[dict[type[Any], type[Any]]] = {}
+"""The ``value_class`` for each of the :attr:`ValueType.other_classes`."""
 BY_NUMBER: Final[dict[int, ValueType[Any]]] = {}
 INDEXED_CLASSES: Final[dict[type[Any], ValueType[Any]]] = {}
 """The types that override :meth:`ValueType.index`, by class."""
@@ -68,6 +70,8 @@ def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, 
     """
     for value_class in (value_type.value_class, *value_type.other_classes):
         yield BY_CLASS, "class", value_class, value_type
+    for value_class in value_type.other_classes:
+        yield PLAIN_CLASSES, "class", value_class, value_type.value_class
     yield BY_NUMBER, "number", value_type.number, value_type
     if type(value_type).index is not ValueType.index:
         yield INDEXED_CLASSES, "class", value_type.value_class, value_type

@@ -7,24 +7,30 @@ from functools import partial
 from itertools import islice
 from typing import ClassVar, Final
 
+from xxhash import xxh3_128_intdigest
+
 from raftkv.fast import IndexedSet
 from raftkv.store.listpack import integer_in
+from raftkv.store.paged_containers import PagedSet
 from raftkv.store.pieces import in_order
 from raftkv.store.rdb.encodings import intset, listpack
-from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
-from raftkv.store.value_types.base import ContainerType, pack_if_short
+from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings
+from raftkv.store.value_types.base import pack_if_short
 from raftkv.store.value_types.registry import register
+from raftkv.store.value_types.tables import TableType
 
-_ELEMENT_BYTES: Final = 120
 _INTSET_ENTRIES_MAX: Final = 512
 
 
-class SetType(ContainerType[IndexedSet]):
+class SetType(TableType[IndexedSet]):
     """A set's elements are its members. Snapshots preserve their order; digests and diffs ignore it."""
 
     name = command_group = "set"
     value_class = IndexedSet
+    paged_class = PagedSet
+    other_classes = (PagedSet,)
     number = 3
+    fixed_element_bytes = 120
     empty_bytes = 200
     index_bytes = 76
     rdb_type = 2
@@ -41,8 +47,11 @@ class SetType(ContainerType[IndexedSet]):
     def digest_parts(self, value: IndexedSet, /) -> Iterable[bytes]:
         return in_order(value)
 
-    def element_bytes(self, value: IndexedSet, /) -> int:
-        return _ELEMENT_BYTES * len(value) + sum(map(len, value))
+    def element_hashes(self, value: IndexedSet, /) -> Iterable[int]:
+        return map(xxh3_128_intdigest, value)
+
+    def plain_string_bytes(self, value: IndexedSet, /) -> int:
+        return sum(map(len, value))
 
     def objects(self, value: IndexedSet, count: int, /) -> Iterable[bytes]:
         return islice(value, count)
@@ -60,7 +69,7 @@ class SetType(ContainerType[IndexedSet]):
         return set(value) == set(other)
 
     def write_rdb(self, value: IndexedSet, /) -> Iterator[bytes]:
-        return write_strings(value, len(value))
+        return self._write_strings(value, value)
 
 
 SET: Final = register(SetType())

@@ -11,17 +11,21 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
+from xxhash import xxh3_128_intdigest
+
 from raftkv.fast import ZSet
 from raftkv.fast.plain_rdb import SCORED
+from raftkv.store.paged_containers import PagedZSet
 from raftkv.store.parts import little_endian
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
-from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs, write_strings
-from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType, pack_if_short
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_elements, read_packed_pairs
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, pack_if_short
 from raftkv.store.value_types.registry import register
+from raftkv.store.value_types.tables import TableType
 
 _Member: TypeAlias = tuple[bytes, float]
 
-_ELEMENT_BYTES: Final = 136
+_SCORE: Final = struct.Struct("<d")
 _LISTPACK_ENTRIES_MAX: Final = 128
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
 """The scores that the text encoding represents by a length byte alone."""
@@ -50,7 +54,7 @@ def _read_text_scores(reader: Reader) -> Iterator[_Member]:
 
 def _read_binary_scores(reader: Reader) -> Iterator[_Member]:
     def read_one() -> _Member:
-        member, (score,) = reader.string(), struct.unpack("<d", reader.take(8))
+        member, (score,) = reader.string(), _SCORE.unpack(reader.take(8))
         return member, _parse_score(reader, b"nan") if math.isnan(score) else score
 
     return read_elements(reader, SCORED, read_one)
@@ -60,13 +64,16 @@ def _read_packed(unpack: Unpack, reader: Reader) -> Iterator[_Member]:
     return ((member, _parse_score(reader, score)) for member, score in read_packed_pairs(unpack, "zset", reader))
 
 
-class SortedSetType(ContainerType[ZSet]):
+class SortedSetType(TableType[ZSet]):
     """A sorted set's elements are (member, score) pairs, in insertion order."""
 
     name = "zset"
     command_group = "sorted-set"
     value_class = ZSet
+    paged_class = PagedZSet
+    other_classes = (PagedZSet,)
     number = 4
+    fixed_element_bytes = 136
     empty_bytes = 200
     index_bytes = 84
     rdb_type = 5
@@ -85,8 +92,11 @@ class SortedSetType(ContainerType[ZSet]):
         scores = little_endian(array("d", map(itemgetter(1), value.items())))
         return chain((scores,), map(itemgetter(0), value.items()))
 
-    def element_bytes(self, value: ZSet, /) -> int:
-        return _ELEMENT_BYTES * len(value) + sum(map(len, value.scores))
+    def element_hashes(self, value: ZSet, /) -> Iterable[int]:
+        return (xxh3_128_intdigest(_SCORE.pack(score) + member) for member, score in value.scores.items())
+
+    def plain_string_bytes(self, value: ZSet, /) -> int:
+        return sum(map(len, value.scores))
 
     def objects(self, value: ZSet, count: int, /) -> Iterable[bytes | float]:
         return chain.from_iterable(islice(value.items(), count))
@@ -106,7 +116,7 @@ class SortedSetType(ContainerType[ZSet]):
         return f'"{text(member)}": {_score_text(score).decode()}'
 
     def write_rdb(self, value: ZSet, /) -> Iterator[bytes]:
-        return write_strings(chain.from_iterable(value.scores.items()), len(value))
+        return self._write_strings(value, chain.from_iterable(value.scores.items()))
 
 
 ZSET: Final = register(SortedSetType())
