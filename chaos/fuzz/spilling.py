@@ -13,6 +13,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.store.cold import CHECKSUM_BYTES, ColdStore, Placement, is_cold, paged_bytes
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.pages import PAGE_BYTES
+from raftkv.store.spilling import Spiller
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 
 _ALL: Final = 1 << 30
@@ -76,6 +77,8 @@ class EagerTier:
             reads = self.store.reads
             self._usage.refresh(keyspace.databases, keyspace.now_ms, spills=True, pages=True)
             check_equal("memory accounting reads cold values", reads, self.store.reads)
+            if self._pages:  # first as a node chooses, by its accounting
+                Spiller(self.store).spill(self._usage.databases.values(), self._rng.choice(_PAGED_BYTES))
         databases = [database for database in keyspace.databases if database.size or database.family]
         for database in databases:
             keys = [key for bucket in self._buckets(database) for key in bucket]

@@ -37,7 +37,7 @@ from chaos.workloads.linearizable import (
     distinct,
 )
 from chaos.workloads.records import value_of
-from chaos.workloads.tiering import Backlog
+from chaos.workloads.tiering import Backlog, Jobs
 from chaos.workloads.transactions import FINAL_READ, Transactions
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
@@ -50,6 +50,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
         Counter,
         Queue,
         Backlog,
+        Jobs,
         Bank,
         Lock,
         Ids,

@@ -27,6 +27,17 @@ BACKLOG: Final = "backlog"
 BACKLOG_JOBS: Final = 500
 JOB_BYTES: Final = 16 << 10
 _SEPARATOR: Final = "~"
+_ADD_JOB: Final = """
+redis.call('HSET', KEYS[2], ARGV[1], ARGV[2])
+redis.call('SADD', KEYS[3], ARGV[2])
+redis.call('ZADD', KEYS[4], redis.call('HINCRBY', KEYS[2], 'added', 1), ARGV[2])
+return redis.call('RPUSH', KEYS[1], ARGV[1])"""
+_TAKE_JOB: Final = """
+local id = redis.call('LPOP', KEYS[1])
+if not id then return false end
+local job = redis.call('HGET', KEYS[2], id) or ''
+local found = redis.call('HDEL', KEYS[2], id) + redis.call('SREM', KEYS[3], job)
+return found == 2 and redis.call('ZPOPMIN', KEYS[4])[1] == job and job or id .. ' is not in every collection'"""
 
 
 class Ballast(Workload):
@@ -53,15 +64,43 @@ class Backlog(Workload):
     _length = 0
 
     def step(self) -> None:
-        key = f"{self.prefix}{BACKLOG}"
+        key = self._key()
         if self.rng.random() < (0.95 if self._length < BACKLOG_JOBS else 0.3):
             value = self.unique_value()
-            self.session.send("queue", "push", key, value, ("RPUSH", key, value), self._note_length)
+            self.session.send("queue", "push", key, value, self._push(value), self._note_length)
         else:
-            self.session.send("queue", "pop", key, None, ("LPOP", key), text_of)
+            self.session.send("queue", "pop", key, None, self._pop(), lambda reply: text_of(unpad(reply)))
+
+    def _key(self) -> str:
+        return f"{self.prefix}{BACKLOG}"
+
+    def _push(self, value: str) -> Arguments:
+        return ("RPUSH", self._key(), value)
+
+    def _pop(self) -> Arguments:
+        return ("LPOP", self._key())
 
     def _note_length(self, reply: Any) -> None:
         self._length = int(reply)
+
+
+class Jobs(Backlog):
+    """Queues only the IDs. A pop returns the job if a hash, a set and a sorted set all still had it."""
+
+    name = "jobs"
+    about = "a queue whose jobs are in a hash, a set and a sorted set, which with --tier are larger than memory"
+
+    def _key(self) -> str:
+        return f"{self.prefix}{{jobs}}"
+
+    def _call(self, script: str, *args: str) -> Arguments:
+        return ("EVAL", script, "4", *[self._key() + end for end in ("", ":hash", ":set", ":zset")], *args)
+
+    def _push(self, value: str) -> Arguments:
+        return self._call(_ADD_JOB, value, pad(value, JOB_BYTES))
+
+    def _pop(self) -> Arguments:
+        return self._call(_TAKE_JOB)
 
 
 def pad(value: str, size: int) -> str:

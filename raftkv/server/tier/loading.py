@@ -23,10 +23,12 @@ async def load_back(machine: StateMachine, store: ColdStore) -> None:
     Values that commands move meanwhile may be missed, so repeat this until no stub is left.
     """
     for database, slots in _slots(machine):
-        for value in _paged(database, slots) if store.pager.count else ():
-            while value.paged_bytes:
-                value.page_in()
-                await asyncio.sleep(0)
+        for slot in slots if store.pager.count else ():
+            for value in database.family_paged(slot):
+                while value.paged_bytes:
+                    value.page_in()
+                    await asyncio.sleep(0)
+            database.unwrap_paged(slot)
         for batch in in_batches(_stubs(database, slots)):
             records = await asyncio.to_thread(store.read, [stub for _, stub in batch])
             if database in machine.keyspace.databases:  # a snapshot may have replaced it

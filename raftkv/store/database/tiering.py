@@ -9,6 +9,7 @@ from typing import Any
 from raftkv.fast import ColdValue, KeyTable, holds_cold_values
 from raftkv.store.cold import ColdStore, matches, pack, paged_bytes, read_through
 from raftkv.store.database.sharing import SharingTables
+from raftkv.store.paged_table import PagedTable
 from raftkv.store.pages import Pageable
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import BY_CLASS
@@ -91,6 +92,12 @@ class TieredTables(SharingTables):
             return []
         values = chain.from_iterable(map(KeyTable.values, self.held_buckets(slot)))
         return [*{id(value): value for value in values if paged_bytes(value)}.values()]
+
+    def unwrap_paged(self, slot: int) -> None:
+        """Replace each paged hash, set or sorted set that is all in its head by that, which the fast path can serve."""
+        for key, value in [*chain.from_iterable(map(KeyTable.items, self.held_buckets(slot)))]:
+            if isinstance(value, PagedTable) and not value.paged_length:
+                self._replace_everywhere(key, value, value.head)
 
     def install(self, key: bytes, stub: ColdValue, value: Any) -> bool:
         """Replace ``stub`` by the value that was read for it. Return False if ``key`` no longer holds that stub.

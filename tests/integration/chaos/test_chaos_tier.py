@@ -42,8 +42,9 @@ def test_every_fault(tmp_path, nemesis, shards):
 
 
 @pytest.mark.soak
-def test_a_queue_that_is_larger_than_memory(tmp_path):
-    valid_run(tmp_path, "-w", "backlog", "-n", "kill,partition,snapshots,members", "--time", str(scaled(30)))
+@pytest.mark.parametrize("workload", ["backlog", "jobs"])
+def test_a_queue_that_is_larger_than_memory(tmp_path, workload):
+    valid_run(tmp_path, "-w", workload, "-n", "kill,partition,snapshots,members", "--time", str(scaled(30)))
 
 
 @pytest.mark.soak

@@ -67,6 +67,8 @@ def test_collections_larger_than_memory_survive_kills_and_return_when_tiering_en
     jobs = [b"%05d" % number * 100 for number in range(12_000)]
     for at in range(0, len(jobs), 200):
         pipeline = client.pipeline(transaction=False).rpush("list", *jobs[at : at + 200])
+        scores = {job: int(job[:5]) * 7 % len(jobs) for job in jobs[at : at + 200]}
+        pipeline.hset("hash", mapping={job[:5]: job for job in scores}).sadd("set", *scores).zadd("zset", scores)
         for job in jobs[at : at + 200]:
             pipeline.xadd("stream", {"job": job})
         pipeline.execute()
@@ -76,6 +78,9 @@ def test_collections_larger_than_memory_survive_kills_and_return_when_tiering_en
     def assert_holds_jobs():
         assert client.lrange("list", 0, -1) == jobs
         assert [fields[b"job"] for _, fields in client.xrange("stream")] == jobs
+        assert client.hgetall("hash") == {job[:5]: job for job in jobs}
+        assert client.smembers("set") == set(jobs)
+        assert client.zrange("zset", 0, -1) == sorted(jobs, key=lambda job: int(job[:5]) * 7 % len(jobs))
 
     cluster.kill(0)
     cluster.start(0)
@@ -84,7 +89,7 @@ def test_collections_larger_than_memory_survive_kills_and_return_when_tiering_en
     wait_spilled(client)
     with pytest.raises(redis.ResponseError, match="without tiering the data needs"):
         client.config_set("maxmemory", "8mb", "maxmemory-policy", "noeviction")
-    client.config_set("maxmemory", "64mb", "maxmemory-policy", "noeviction")
+    client.config_set("maxmemory", "128mb", "maxmemory-policy", "noeviction")
     wait_until(lambda: client.info("tiering")["tier_state"] == "off", "all pages are loaded")
     assert_holds_jobs()
 

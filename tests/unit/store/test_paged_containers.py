@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from bisect import bisect_left, insort
 from itertools import chain, count
@@ -18,6 +19,7 @@ from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.tier import FixedTier
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.server.tier.loading import load_back
 from raftkv.store import paged_rows, paged_table
 from raftkv.store.cold import ColdStore, paged_bytes, value_digest
 from raftkv.store.digest import digest_of
@@ -336,6 +338,21 @@ def test_short_elements_leave_little_in_memory_and_all_return(kind):
         value.page_in()
     assert store.is_empty
     assert value_type.pack(value.head) == value_type.pack(plain)
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_value_is_a_plain_container_again_after_tiering(kind):
+    (node, store), plain = filled(kind), Node()
+    plain.machine.load(node.machine.dump())
+    node.machine.tier = None
+    for each in (node, plain):
+        each.send([f"BRANCH.CREATE b DB {BRANCH}"])
+    asyncio.run(load_back(node.machine, store))
+    assert store.is_empty
+    assert type(node.value()) is type(plain.value())
+    for each in (node, plain):
+        each.send([FILLS[kind](COUNT)], PLAIN, BRANCH)
+    assert digest_of(node.machine.keyspace) == digest_of(plain.machine.keyspace)
 
 
 @pytest.mark.parametrize("kind", FILLS)
