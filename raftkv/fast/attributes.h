@@ -1,7 +1,24 @@
-/* Direct access to the __slots__ of Python classes, which costs a tenth of PyObject_GetAttr. */
+/* Python classes as C sees them. Direct access to their __slots__ costs a tenth of PyObject_GetAttr. */
 #pragma once
 
 #include "objects.h"
+
+/* A class that is imported at its first use, because its module imports this extension. */
+typedef struct {
+    const char *module, *name;
+    PyObject *type;
+} LazyClass;
+
+/* Return whether a value has exactly this class. If the import fails, return false with an exception. */
+static inline int has_class(PyObject *value, LazyClass *self)
+{
+    if (!self->type) {
+        PyObject *module = PyImport_ImportModule(self->module);
+        self->type = module ? PyObject_GetAttrString(module, self->name) : NULL;
+        Py_XDECREF(module);
+    }
+    return (PyObject *)Py_TYPE(value) == self->type;
+}
 
 typedef struct {
     const char *name;

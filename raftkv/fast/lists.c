@@ -11,17 +11,7 @@ static inline Outcome list_at(const Run *run, const Call *call, List **list)
     return outcome;
 }
 
-static PyObject *paged_type;
-
-static int is_paged_list(PyObject *value)
-{
-    if (!paged_type) { /* imported lazily, because raftkv.store imports this module */
-        PyObject *module = PyImport_ImportModule("raftkv.store.paged_list");
-        paged_type = module ? PyObject_GetAttrString(module, "PagedList") : NULL;
-        Py_XDECREF(module);
-    }
-    return paged_type && is_type(value, paged_type);
-}
+static LazyClass paged_list = {.module = "raftkv.store.paged_list", .name = "PagedList"};
 
 /* Get the part of a PagedList that holds one end, and the number of all other elements. Any other value gives FALLBACK. */
 static Outcome paged_end(const Run *run, const Call *call, int left, int pops, List **end, long long *others)
@@ -29,7 +19,7 @@ static Outcome paged_end(const Run *run, const Call *call, int left, int pops, L
     static Attribute ends[] = {{.name = "tail"}, {.name = "head"}}, paged_length = {.name = "paged_length"};
     PyObject *value, **near, **far, **length;
     const Record *record;
-    if (peek(run, &call->key, &record) != DONE || !record || !(value = record_object(record)) || !is_paged_list(value) ||
+    if (peek(run, &call->key, &record) != DONE || !record || !(value = record_object(record)) || !has_class(value, &paged_list) ||
         !(near = attribute_in(value, &ends[left])) || !(far = attribute_in(value, &ends[!left])) || !(length = attribute_in(value, &paged_length)) ||
         !is_type(*near, &ListValueType) || !is_type(*far, &ListValueType) || (*others = PyLong_AsLongLong(*length)) < 0)
         return PyErr_Occurred() ? FAILED : FALLBACK;

@@ -1,8 +1,9 @@
 #include "streams.h"
+#include "attributes.h"
 #include "containers/integers.h"
 #include "handlers.h"
 
-static PyObject *stream_type;
+static LazyClass stream_class = {.module = "raftkv.store.stream", .name = "Stream"};
 
 /* ---------------------------------------------------------------- listpack sizes (raftkv/store/listpack.py) */
 int integer_bytes(int64_t number)
@@ -291,15 +292,7 @@ static Outcome reply_id(Run *run, Id id)
     return put_string(&run->replies, at, end - at) ? DONE : FALLBACK;
 }
 
-int is_stream(PyObject *value)
-{
-    if (!stream_type) { /* imported lazily, because raftkv.store.stream imports this module */
-        PyObject *module = PyImport_ImportModule("raftkv.store.stream");
-        stream_type = module ? PyObject_GetAttrString(module, "Stream") : NULL;
-        Py_XDECREF(module);
-    }
-    return stream_type && is_type(value, stream_type);
-}
+int is_stream(PyObject *value) { return has_class(value, &stream_class); }
 
 /* Return the next ID after `before`, even if the clock is behind it. */
 static inline Id next_id(Id before, long long now_ms)
@@ -361,7 +354,7 @@ int save_stream_end(PyObject *stream, PyObject *log)
     write_big(sizes, (uint64_t)PyByteArray_GET_SIZE(block.rows), 8);
     write_big(sizes + 8, (uint64_t)PyByteArray_GET_SIZE(block.data), 8);
     write_big(sizes + 16, (uint64_t)PyList_GET_SIZE(blocks), 8);
-    function = PyObject_GetAttr(stream_type, name_undo_appends);
+    function = PyObject_GetAttr(stream_class.type, name_undo_appends);
     end = function ? PyBytes_FromStringAndSize(packed, sizeof packed) : NULL;
     step = end ? PyTuple_Pack(4, function, stream, last, end) : NULL;
     saved = step && !PyList_Append(log, step);

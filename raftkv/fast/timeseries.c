@@ -1,4 +1,5 @@
 /* TS.ADD of a new newest sample that needs nothing but appending: see `tail` in raftkv/store/timeseries/series.py. */
+#include "attributes.h"
 #include "handlers.h"
 
 enum {
@@ -6,17 +7,7 @@ enum {
     TAIL_PARTS = 3, /* timestamps, values, highest timestamp allowed */
 };
 
-static PyObject *series_type;
-
-static int is_series(PyObject *value)
-{
-    if (!series_type) { /* imported lazily, because raftkv.store imports this module */
-        PyObject *module = PyImport_ImportModule("raftkv.store.timeseries.series");
-        series_type = module ? PyObject_GetAttrString(module, "TimeSeries") : NULL;
-        Py_XDECREF(module);
-    }
-    return series_type && is_type(value, series_type);
-}
+static LazyClass series_class = {.module = "raftkv.store.timeseries.series", .name = "TimeSeries"};
 
 /* Return whether `timestamp` may be appended to a tail. */
 static int fits_tail(PyObject *tail, long long timestamp)
@@ -51,7 +42,7 @@ Outcome ts_add(Run *run, const Call *call)
     double value;
     if (!((when->size == 1 && when->at[0] == '*') || number_in(when, &timestamp)) ||
         !plain_decimal(&call->argv[3], &value) || find(run, call, &series) != DONE ||
-        !series || !is_series(series) || !fits_tail(tail = borrow_attr(series, name_tail), timestamp))
+        !series || !has_class(series, &series_class) || !fits_tail(tail = borrow_attr(series, name_tail), timestamp))
         return PyErr_Occurred() ? FAILED : FALLBACK;
     if (reply_number(run, timestamp) != DONE)
         return FALLBACK;
