@@ -145,8 +145,9 @@ class LargeCollections(Tiering):
 
 
 def measure(run: Run) -> None:
-    """Run all measurements."""
+    """Run all measurements, or those that ``--workloads`` selects by the words ``cycle`` and ``rates`` or a type."""
     for name, kind in KINDS.items():
-        run.attempt(f"large collections, {name}", LargeCollections(run, name).life_cycle)
-        if kind.ends is not None:
+        if run.extent.includes(f"{name} life cycle"):
+            run.attempt(f"large collections, {name}", LargeCollections(run, name).life_cycle)
+        if kind.ends is not None and run.extent.includes(f"{name} rates"):
             run.attempt(f"large collections, rates of a {name}", LargeCollections(run, name).rates)

@@ -12,7 +12,7 @@ The numbers and texts here decide how the log replays, so changing one needs a n
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from raftkv.errors import LimitError
@@ -92,6 +92,12 @@ SCHEMA_SIZE: Final = Limit(
     "the schema is too large once its references and the repetitions in its patterns are expanded; simplify it, or "
     "split it by key pattern",
     is_prepaid=True,
+)
+SCAN: Final = Limit(
+    0,  # see ScanBudget
+    100,
+    "with tiering, one command may examine {units} KiB of a collection, and this one needs more; nothing was changed. "
+    "Raise maxmemory, or use MAXLEN in LPOS, a count in LREM, smaller steps in XTRIM, or shorter compaction buckets",
 )
 HOOK_CALL: Final = Limit(1_000_000, 1, "the function was stopped after {steps} steps, the most for a hook")
 HOOK_LOOP: Final = Limit(
@@ -176,3 +182,19 @@ class WorkBudget:
     def spent(self) -> int:
         """The units used so far."""
         return self.limit.units - (self.left if self.left > 0 or self.limit.is_prepaid else 0)
+
+
+class ScanBudget(WorkBudget):
+    """Counts the bytes of the elements that a command examines. They may be on disk on any replica, so all count."""
+
+    __slots__ = ("_examined",)
+
+    def __init__(self, bytes_max: int, ctx: Payer | None) -> None:
+        super().__init__(replace(SCAN, units=bytes_max >> 10), ctx)
+        self._examined = 0
+
+    def examine(self, size: int) -> None:
+        """Count bytes, with a result that does not depend on how they are divided. Raises LimitError."""
+        self._examined += size
+        self.left = self.limit.units - (self._examined >> 10)
+        self.spend(0)

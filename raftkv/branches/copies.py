@@ -7,6 +7,9 @@ Replicas differ in what they really share. What a write may copy therefore follo
   log (:attr:`JobLimits.branch_index`). From then on, its writes are not charged, and keep the fast path.
 * **A branch** is charged for each key and slot that has no row in its base, before the command runs. So is a parent
   without a reservation, once per log entry.
+* **With tiering**, the copy of a large collection shares its pages, and the tier takes the rest afterwards. Until then
+  that rest, at most half of ``maxmemory``, fits into the parents' reserve. So a request pays little for such collections,
+  in one database.
 
 Charges count toward the ceiling of :mod:`raftkv.machine.growth`, which covers the entries in flight.
 """
@@ -17,13 +20,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from raftkv.branches.base import ROW_BYTES, Base
+from raftkv.commands.held_values import may_be_paged
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import Argv, Command, Context, GrowthMeter, lookup
 from raftkv.commands.request_memory import beside_copies, new_budget
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
+from raftkv.store.cold import is_cold, paged_bytes
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.sizes import direct_bytes, is_container, total_bytes
+from raftkv.store.sizes import direct_bytes, element_bytes, is_container
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import value_type_of
 
@@ -33,6 +38,10 @@ _FIELD_BYTES_MAX: Final = 768
 """A field with a deadline in the copy of a hash, which shares the strings of 255 bytes or more."""
 _LARGE_BYTES: Final = 64 * 1024
 """A copy of this size gets a row even if the command changes nothing, so that it is not measured again."""
+_PAGEABLE_BYTES: Final = 1024 * 1024
+"""The most that the elements of a collection count if the tier can take them."""
+_NOBODY: Final = -1
+_SAMPLES: Final = 8
 _NESTING_GROUPS: Final = frozenset({"scripting", "raft"})
 """Their inner commands are charged one by one."""
 
@@ -49,18 +58,24 @@ class CopyMeter:
         self._expiry_bytes = self._table_bytes = 0
         """The room that expiry and writes have taken for tables in this entry. A rollback leaves those copies in place."""
         self._growth: GrowthMeter | None = None
+        self._reserve_user: int | None = None
+        """The only database in which the current request may still copy into the parents' reserve, or None for any."""
 
     def watch(self, charged: Mapping[int, Base | None]) -> None:
         """Charge these databases. Each has its base, or None if it may also share the keys that have rows."""
         self._charged = charged
-        self._paid.clear()
+        self._share_again()
         self._keyspace.copy_meter = self if charged else None
         self._keyspace.filter_keys(CopyMeter, dict.fromkeys(charged, (b"",)))  # the fast path charges nothing
 
     def merged(self, number: int) -> None:
         """Record that a branch shares all its values again. A savepoint may keep the old ones until the entry ends."""
         self._merged.add(number)
+        self._share_again()
+
+    def _share_again(self) -> None:
         self._paid.clear()
+        self._reserve_user = None if self._reserve_user is None else _NOBODY
 
     def end_entry(self) -> None:
         """Settle the state that snapshots do not have."""
@@ -69,6 +84,7 @@ class CopyMeter:
         self._paid.clear()
         self._merged.clear()
         self._expiry_bytes = self._table_bytes = 0
+        self._reserve_user = None
 
     # ------------------------------------------------------------ commands
     def run(self, ctx: Context, argv: Argv, run: Callable[[Context, Argv], Reply]) -> Reply:
@@ -98,7 +114,9 @@ class CopyMeter:
         copied = [key for key in shared if key in kept]
         tables = _table_bytes(database, slots)
         size = tables + sum([ROW_BYTES + len(key) for key in shared])
-        size += sum([_value_bytes(database, key) for key in copied])
+        may_page = may_be_paged(ctx) and self._reserve_user in {None, number}
+        pageable = [key for key in copied if _is_large_and_pageable(database, key)] if may_page else []
+        size += sum([_value_bytes(database, key, is_pageable=key in pageable) for key in copied])
         if size > self._room(growth):
             raise LimitError(
                 "this write must first copy data that a branch shares, and the node's RAM can hold no more, so nothing was "
@@ -112,7 +130,19 @@ class CopyMeter:
         self._keyspace.on_rollback(self._paid.difference_update, [(number, key) for key in copied])
         for key in copied:  # even for EXPIRE, because the key gets a row, and is then never charged again
             database.unshare(key)
+        if pageable:
+            self._use_reserve(number, pageable)
         return size
+
+    def _use_reserve(self, number: int, keys: list[bytes]) -> None:
+        keyspace, database = self._keyspace, self._keyspace.databases[number]
+        if self._reserve_user is None:
+            self._reserve_user = number
+            keyspace.on_rollback(setattr, self, "_reserve_user", None)
+            keyspace.after_commit(setattr, self, "_reserve_user", None)
+        for key in keys:  # so that the tier makes room before the next request
+            if not is_cold(value := database.stored(key)):
+                keyspace.loads.total_bytes += database.weigh(key, value, _SAMPLES) - paged_bytes(value)
 
     # ------------------------------------------------------------ expiry
     def expirable(self, growth: GrowthMeter, database: Database, keys: list[bytes], *, fields: bool) -> list[bytes]:
@@ -167,9 +197,19 @@ def _table_bytes(database: Database, slots: Iterable[int]) -> int:
     return _TABLE_BYTES * sum([len(database.bucket(slot)) for slot in slots])
 
 
-def _value_bytes(database: Database, key: bytes) -> int:
-    value = database.stored(key)
-    return total_bytes(key, database.raw_before_write(key)) if is_container(value) else direct_bytes(key, value)
+def _is_large_and_pageable(database: Database, key: bytes) -> bool:
+    if not is_container(database.stored(key)):
+        return False
+    value_type = value_type_of(value := database.raw_before_write(key))
+    is_large = len(value) > value_type.spill_length_max or element_bytes(value) > _PAGEABLE_BYTES
+    return is_large and value_type.pageable(value) is not None
+
+
+def _value_bytes(database: Database, key: bytes, *, is_pageable: bool) -> int:
+    if not is_container(value := database.stored(key)):
+        return direct_bytes(key, value)
+    value = database.raw_before_write(key)
+    return direct_bytes(key, value) + (_PAGEABLE_BYTES if is_pageable else element_bytes(value))
 
 
 def _kept_keys(database: Database, command: Command, argv: Argv, keys: list[bytes]) -> dict[bytes, None]:

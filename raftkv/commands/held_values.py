@@ -20,6 +20,7 @@ from raftkv.store.sizes import KEY_BYTES, direct_bytes, element_bytes, is_contai
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import known_type_of, value_type_of
 from raftkv.store.value_types.strings import STRING
+from raftkv.work import ScanBudget
 
 _PINNED_BYTES_MIN: Final = 1024 * 1024
 """What one entry may pin however little memory is free, so that a short script is not refused. It affects how the
@@ -48,6 +49,14 @@ def may_be_paged(ctx: Context) -> bool:
     """Return whether a collection may be larger than memory, so that the contents of the elements read must be counted."""
     limits = ctx.keyspace.job_limits
     return limits is not None and limits.command_bytes_max > 0 and limits.request_bytes_max > 0
+
+
+def scan_budget(ctx: Context, *, is_paid: bool = False) -> ScanBudget | None:
+    """Return the budget of a command that may read pages without returning them, or None if there can be no pages.
+
+    It covers any collection that fits into ``maxmemory``. ``is_paid`` means that a script pays in another way.
+    """
+    return ScanBudget(held_bytes_max(ctx), None if is_paid else ctx) if may_be_paged(ctx) else None
 
 
 def reply_bytes(size: int) -> int:

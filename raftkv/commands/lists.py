@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
-from raftkv.commands.held_values import may_be_paged, reply_bytes
+from raftkv.commands.held_values import may_be_paged, reply_bytes, scan_budget
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX, elements_max
@@ -21,7 +21,7 @@ from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.fast import ListValue
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.store.paged_list import bytes_between
+from raftkv.store.value_types.lists import LIST
 
 NEGATIVE_COUNT: Final = "value is out of range, must be positive"
 _SINGLE_DELETIONS_MAX: Final = 64
@@ -243,7 +243,7 @@ def require_range(ctx: Context, items: ListValue, start: int, stop: int, each: i
     """Call this before a command takes a range of a list into memory. Raises LimitError."""
     if stop - start > 1 and may_be_paged(ctx):
         ctx.require_elements(stop - start, each)
-        if size := reply_bytes(bytes_between(items, start, stop)):
+        if size := reply_bytes(items.bytes_between(start, stop)):
             ctx.require_memory(size + (stop - start) * each)
             ctx.expect(size // 8)
     else:
@@ -337,15 +337,21 @@ def _lpos_options(options: list[bytes]) -> tuple[int, int | None, int]:
 
 
 def _matches(ctx: Context, items: ListValue, element: bytes, stop: int, most: int) -> list[int]:
-    """Like :meth:`ListValue.find`, within the memory budget."""
+    """Like :meth:`ListValue.find`, within the budgets of memory and work."""
     if abs(most) <= UNCHECKED_ELEMENTS_MAX:
-        return items.find(element, stop, most)
+        return _find(ctx, items, element, stop, most)
     # The budget is checked at each multiple of UNCHECKED_ELEMENTS_MAX matches.
     refused = (elements_max(ctx, ELEMENT_BYTES) // UNCHECKED_ELEMENTS_MAX + 1) * UNCHECKED_ELEMENTS_MAX
-    found = items.find(element, stop, max(-refused, min(most, refused)))
+    found = _find(ctx, items, element, stop, max(-refused, min(most, refused)))
     if len(found) == refused:
         ctx.require_elements(refused)
     return found
+
+
+def _find(ctx: Context, items: ListValue, element: bytes, stop: int, most: int) -> list[int]:
+    if ctx.keyspace.job_limits is None or (budget := scan_budget(ctx)) is None:  # the first test only saves calls
+        return items.find(element, stop, most)
+    return LIST.pageable(items).find(element, stop, most, budget.examine)
 
 
 # -------------------------------------------------------------------- change
@@ -458,7 +464,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return 0
-    at = next(iter(items.find(argv[3], len(items), 1)), None)
+    at = next(iter(_find(ctx, items, argv[3], len(items), 1)), None)
     ctx.examined = len(items) if at is None else at
     if at is None:
         return -1

@@ -37,7 +37,7 @@ def read_short_stream(_raw: bytes, /) -> tuple[bytes, bytes, bytes, bytes, int, 
 
 
 def read_stream_range(
-    _blocks: list[Any], _low: bytes, _high: bytes, _count: int, _reverse: int, _form: int, /
+    _blocks: list[Any], _low: bytes, _high: bytes, _count: int, _reverse: int, _form: int, _gap: int = 0, /
 ) -> list[Any] | None:
     """Do the work of ``Stream.between`` without unsealing a block. None leaves it to that method, as this version always
     does, and the C version if a block is damaged.

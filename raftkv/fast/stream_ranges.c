@@ -195,9 +195,9 @@ static int append_block(PyObject *found, Cursor cursor, const Range *range)
     return 1;
 }
 
-static int append_range(PyObject *found, PyObject *blocks, const Range *range)
+static int append_range(PyObject *found, PyObject *blocks, Py_ssize_t gap, const Range *range)
 {
-    Py_ssize_t number = 0, size = PyList_GET_SIZE(blocks);
+    Py_ssize_t number = gap, size = PyList_GET_SIZE(blocks);
     Cursor cursor;
     Id first;
     for (Py_ssize_t above = size; above - number > 1;) {
@@ -206,7 +206,7 @@ static int append_range(PyObject *found, PyObject *blocks, const Range *range)
             return 0;
         *(is_below(range->reverse ? range->high : range->low, first) ? &above : &number) = middle;
     }
-    for (; number >= 0 && number < size && PyList_GET_SIZE(found) < range->count; number += range->reverse ? -1 : 1) {
+    for (; number >= gap && number < size && PyList_GET_SIZE(found) < range->count; number += range->reverse ? -1 : 1) {
         if (!first_id(PyList_GET_ITEM(blocks, number), &first) || !open_cursor(PyList_GET_ITEM(blocks, number), &cursor))
             return 0;
         if (range->reverse ? is_below(read_id(cursor.head), range->low) : is_below(range->high, first))
@@ -221,15 +221,16 @@ PyObject *read_stream_range(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *blocks, *low, *high, *found;
     Range range;
+    Py_ssize_t gap = 0;
     int collects;
-    if (!PyArg_ParseTuple(args, "O!SSnpi", &PyList_Type, &blocks, &low, &high, &range.count, &range.reverse, &range.form))
+    if (!PyArg_ParseTuple(args, "O!SSnpi|n", &PyList_Type, &blocks, &low, &high, &range.count, &range.reverse, &range.form, &gap))
         return NULL;
     if (PyBytes_GET_SIZE(low) != ID_BYTES || PyBytes_GET_SIZE(high) != ID_BYTES)
         return PyErr_Format(PyExc_ValueError, "an ID has %d bytes", ID_BYTES);
     range.low = read_id(PyBytes_AS_STRING(low));
     range.high = read_id(PyBytes_AS_STRING(high));
     collects = PyGC_Disable(); /* so that no Python code runs while the blocks are borrowed */
-    if ((found = PyList_New(0)) && !append_range(found, blocks, &range))
+    if ((found = PyList_New(0)) && !append_range(found, blocks, Py_MAX(gap, 0), &range))
         Py_SETREF(found, PyErr_Occurred() ? NULL : Py_NewRef(Py_None));
     if (collects)
         PyGC_Enable();

@@ -4,6 +4,7 @@
 #include "handlers.h"
 
 static LazyClass stream_class = {.module = "raftkv.store.stream", .name = "Stream"};
+static Attribute gap_of_stream = {.name = "_gap"};
 
 /* ---------------------------------------------------------------- listpack sizes (raftkv/store/listpack.py) */
 int integer_bytes(int64_t number)
@@ -250,29 +251,44 @@ static long long entries_in(PyObject *found)
     return PyTuple_Check(found) && PyTuple_GET_SIZE(found) == SEALED_PARTS ? PyLong_AsLongLong(PyTuple_GET_ITEM(found, 2)) : -1;
 }
 
-/* Return whether trim() would reach blocks that are on disk, in a stream of this length. */
-static int trims_pages(PyObject *blocks, long long length, long long most)
+/* Return the position of a stream's first block, or -1 on an exception. */
+static Py_ssize_t gap_in(PyObject *stream)
 {
-    long long left = length, live = 0;
-    for (Py_ssize_t at = 0; live >= 0 && at < PyList_GET_SIZE(blocks) && left > most && length - left <= TRIM_AT_ONCE; at++)
-        left -= live = entries_in(PyList_GET_ITEM(blocks, at));
-    return live < 0;
+    PyObject **gap = attribute_in(stream, &gap_of_stream);
+    return gap ? PyLong_AsSsize_t(*gap) : -1;
 }
 
-/* Remove whole blocks from the front as long as at least `most` entries remain. */
-static Outcome trim(PyObject *blocks, char *numbers, long long most)
+/* The whole blocks from `start` to `stop`, which hold `entries`. */
+typedef struct {
+    Py_ssize_t start, stop;
+    long long entries;
+} Trim;
+
+/* Find the blocks whose removal leaves at least `most` of `length` entries. Return false if a page is in the way. */
+static int plan_trim(PyObject *blocks, long long length, long long most, Trim *trim)
 {
-    long long length = (long long)read64(numbers + ID_BYTES), left = length;
-    Py_ssize_t gone = 0;
-    while (gone < PyList_GET_SIZE(blocks) && left > most) {
-        long long live = entries_in(PyList_GET_ITEM(blocks, gone));
-        if (live < 0 || left - live < most || length - left + live > TRIM_AT_ONCE)
-            break;
-        left -= live;
-        gone++;
+    for (trim->stop = trim->start, trim->entries = 0; trim->stop < PyList_GET_SIZE(blocks) && length - trim->entries > most; trim->stop++) {
+        long long live = entries_in(PyList_GET_ITEM(blocks, trim->stop));
+        if (live < 0 || length - trim->entries - live < most || trim->entries + live > TRIM_AT_ONCE)
+            return live >= 0;
+        trim->entries += live;
     }
-    write_big(numbers + ID_BYTES, (uint64_t)left, 8);
-    return !gone || !PyList_SetSlice(blocks, 0, gone, NULL) ? DONE : FAILED;
+    return 1;
+}
+
+/* Do the work of Stream._trim for whole blocks. */
+static Outcome trim_blocks(PyObject *stream, PyObject *blocks, char *numbers, Trim trim)
+{
+    int closes = trim.stop * GAP_SHARE > PyList_GET_SIZE(blocks);
+    PyObject *gap = PyLong_FromSsize_t(closes ? 0 : trim.stop);
+    int failed = !gap || (closes && PyList_SetSlice(blocks, 0, trim.stop, NULL)) || set_attribute(stream, &gap_of_stream, gap);
+    Py_XDECREF(gap);
+    if (failed)
+        return FAILED;
+    while (!closes && trim.start < trim.stop)
+        PyList_SetItem(blocks, trim.start++, Py_NewRef(Py_None));
+    write_big(numbers + ID_BYTES, read64(numbers + ID_BYTES) - (uint64_t)trim.entries, 8);
+    return DONE;
 }
 
 static inline char *digits_before(char *end, uint64_t number)
@@ -300,14 +316,6 @@ static inline Id next_id(Id before, long long now_ms)
     return (uint64_t)now_ms > before.ms ? (Id){(uint64_t)now_ms, 0} : (Id){before.ms, before.sequence + 1};
 }
 
-/* Return whether trimming may remove a block after one more entry, while the stream logs for a savepoint. Python has to
-   log that. Appending needs no logging: see _Saved in raftkv/store/stream.py. */
-static int must_log_trim(const Run *run, PyObject *stream, PyObject *blocks, const char *numbers, long long most)
-{
-    return most >= 0 && (long long)read64(numbers + ID_BYTES) + 1 - entries_in(PyList_GET_ITEM(blocks, 0)) >= most &&
-           (run->savepoint || borrow_attr(stream, name_saved) != Py_None);
-}
-
 static inline int are_stream_parts(PyObject *counts, PyObject *blocks)
 {
     return counts && blocks && PyByteArray_CheckExact(counts) && PyByteArray_GET_SIZE(counts) == COUNTS_BYTES && PyList_CheckExact(blocks);
@@ -324,36 +332,29 @@ int open_stream_end(PyObject *stream, PyObject *block_type, StreamEnd *end)
     return 1;
 }
 
-/* Get the counters and blocks of the stream at the key. FALLBACK if it has no block, or must log a trim to `most`. */
-static Outcome lookup_stream(const Run *run, const Call *call, long long most, char **numbers, PyObject **blocks)
+/* Return whether Python has to trim after one more entry: to read a page, or to log for a savepoint. Appending needs no
+   logging: see _Saved in raftkv/store/stream.py. */
+static int needs_python(const Run *run, PyObject *stream, PyObject *blocks, long long length, long long most, Trim *trim)
 {
-    PyObject *stream, *counts;
-    Outcome outcome = find(run, call, &stream);
-    if (outcome != DONE || !stream || !is_stream(stream))
-        return FALLBACK;
-    counts = borrow_attr(stream, name_counts);
-    *blocks = borrow_attr(stream, name_blocks);
-    if (!has_blocks(counts, *blocks))
-        return FALLBACK;
-    *numbers = PyByteArray_AS_STRING(counts);
-    if (most >= 0 && trims_pages(*blocks, (long long)read64(*numbers + ID_BYTES) + 1, most))
-        return FALLBACK;
-    return must_log_trim(run, stream, *blocks, *numbers, most) ? FALLBACK : DONE;
+    if ((trim->start = gap_in(stream)) < 0 || !plan_trim(blocks, length + 1, most, trim))
+        return 1;
+    return trim->stop > trim->start && (run->savepoint || borrow_attr(stream, name_saved) != Py_None);
 }
 
 int save_stream_end(PyObject *stream, PyObject *log)
 {
     PyObject *counts = borrow_attr(stream, name_counts), *blocks = borrow_attr(stream, name_blocks), *last, *function, *end, *step;
     char packed[COUNTS_BYTES + HEAD_BYTES + 3 * 8], *sizes = packed + COUNTS_BYTES + HEAD_BYTES; /* _END in stream.py */
+    Py_ssize_t gap = gap_in(stream);
     Block block;
     int saved;
-    if (!has_blocks(counts, blocks) || !open_block(last = PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block))
+    if (gap < 0 || !has_blocks(counts, blocks) || !open_block(last = PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block))
         return !PyErr_Occurred(); /* xadd() will fall back */
     memcpy(packed, PyByteArray_AS_STRING(counts), COUNTS_BYTES);
     memcpy(packed + COUNTS_BYTES, PyByteArray_AS_STRING(block.rows), HEAD_BYTES);
     write_big(sizes, (uint64_t)PyByteArray_GET_SIZE(block.rows), 8);
     write_big(sizes + 8, (uint64_t)PyByteArray_GET_SIZE(block.data), 8);
-    write_big(sizes + 16, (uint64_t)PyList_GET_SIZE(blocks), 8);
+    write_big(sizes + 16, (uint64_t)(PyList_GET_SIZE(blocks) - gap), 8);
     function = PyObject_GetAttr(stream_class.type, name_undo_appends);
     end = function ? PyBytes_FromStringAndSize(packed, sizeof packed) : NULL;
     step = end ? PyTuple_Pack(4, function, stream, last, end) : NULL;
@@ -366,22 +367,29 @@ int save_stream_end(PyObject *stream, PyObject *log)
 
 Outcome xadd(Run *run, const Call *call)
 {
-    PyObject *blocks, *last;
+    PyObject *stream, *last;
+    StreamEnd end;
     Block block;
-    long long most;
-    char *numbers;
+    Trim trim;
+    long long most, length;
     int about, star = star_of(call, &most, &about);
     Entry entry = {call->argv + star + 1, call->count - star - 1, 0};
     Id id;
-    if (!star || entry.count < 2 || entry.count % 2 || lookup_stream(run, call, most, &numbers, &blocks) != DONE ||
-        !open_block(last = PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block) ||
-        read64(numbers + 8) == UINT64_MAX || (most >= 0 && !about && (long long)read64(numbers + ID_BYTES) >= most))
+    if (!star || entry.count < 2 || entry.count % 2 || find(run, call, &stream) != DONE || !stream || !open_stream_end(stream, NULL, &end) ||
+        !PyList_GET_SIZE(end.blocks) || !open_block(last = PyList_GET_ITEM(end.blocks, PyList_GET_SIZE(end.blocks) - 1), &block))
         return PyErr_Occurred() ? FAILED : FALLBACK;
-    id = next_id((Id){read64(numbers), read64(numbers + 8)}, run->now_ms);
+    length = (long long)read64(end.numbers + ID_BYTES);
+    if (read64(end.numbers + 8) == UINT64_MAX || (most >= 0 && length >= most && (!about || needs_python(run, stream, end.blocks, length, most, &trim))))
+        return PyErr_Occurred() ? FAILED : FALLBACK;
+    id = next_id((Id){read64(end.numbers), read64(end.numbers + 8)}, run->now_ms);
     if (reply_id(run, id) != DONE)
         return FALLBACK;
-    if (!append_entry(&(StreamEnd){blocks, (PyObject *)Py_TYPE(last), numbers}, id, entry.argv, entry.count))
+    end.block_type = (PyObject *)Py_TYPE(last);
+    if (!append_entry(&end, id, entry.argv, entry.count))
         return FAILED;
     note_container_changed(run, call);
-    return most >= 0 && about ? trim(blocks, numbers, most) : DONE;
+    if (most < 0 || length < most)
+        return DONE;
+    (void)plan_trim(end.blocks, length + 1, most, &trim); /* the last block has changed */
+    return trim.stop > trim.start ? trim_blocks(stream, end.blocks, end.numbers, trim) : DONE;
 }

@@ -16,6 +16,7 @@ enum {
     BLOCK_PARTS = 4, /* first id, field names, rows, data */
     SEALED_PARTS = 5, /* first id, field names, entries, size, sealed entries */
     TRIM_AT_ONCE = 10000,
+    GAP_SHARE = 8, /* as in stream.py */
 };
 #define OWN_FIELDS 0x80000000u /* set in an entry's end offset if its field names differ from the block's */
 

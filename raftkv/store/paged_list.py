@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, groupby
 from operator import eq
 from typing import Any, Final
@@ -18,7 +18,7 @@ from raftkv.util.undo import Journaled, UndoLog
 _LENGTH_BYTES: Final = 4
 """What a packed list takes for its count, and for the length of each element."""
 _PAGE_LENGTH_MAX: Final = 4096
-_BATCH_LENGTH: Final = _PAGE_LENGTH_MAX + 1
+_BATCH_PAGES: Final = 16
 _INDEX_BYTES: Final = 16
 _SOLE_REFERENCES: Final = 2
 """Those of an attribute, and of the argument of ``getrefcount``."""
@@ -43,7 +43,7 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
         self.head, self.tail = ListValue(), tail
         self._pages: list[Page] = []
         self._bounds = array("q", [0])
-        """Where each page begins, and the last one ends. Only differences count, so both ends change in constant time."""
+        """Where each page begins, and the last one ends. Only differences count, so a change at one end leaves the rest."""
         self.paged_length = self.paged_bytes = 0
 
     def copy(self) -> PagedList:
@@ -72,22 +72,23 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
             yield number, max(start - first, 0), min(stop, end) - first
 
     def _splice(self, start: int, stop: int, pages: list[Page], lengths: Sequence[int]) -> None:
-        """Replace a range of the pages by others, which have these numbers of elements."""
+        """Replace a range of the pages by others, which have these numbers of elements. A MemoryError changes nothing."""
         bounds, old = self._bounds, self._pages[start:stop]
         if self._before is not None:
             old_lengths = [bounds[number + 1] - bounds[number] for number in range(start, stop)]
             self._before[object()] = start, start + len(pages), old, old_lengths
         growth = sum(lengths) - (bounds[stop] - bounds[start])
         if growth and start < len(self._pages) - stop:
-            bounds[:start] = array("q", [bound - growth for bound in bounds[:start]])
-            bounds[start : stop + 1] = array("q", accumulate(lengths, initial=bounds[start] - growth))
+            changed = [bound - growth for bound in bounds[:start]]
+            changed += accumulate(lengths, initial=bounds[start] - growth)
+            bounds = array("q", changed) + bounds[stop + 1 :]
         else:
-            if growth:
-                bounds[stop + 1 :] = array("q", [bound + growth for bound in bounds[stop + 1 :]])
-            bounds[start : stop + 1] = array("q", accumulate(lengths, initial=bounds[start]))
+            later = array("q", [bound + growth for bound in bounds[stop + 1 :]]) if growth else bounds[stop + 1 :]
+            bounds = bounds[:start] + (array("q", accumulate(lengths, initial=bounds[start])) + later)
+        length = self.paged_length + growth
+        size = self.paged_bytes + sum([len(page.record) for page in pages]) - sum([len(page.record) for page in old])
         self._pages[start:stop] = pages
-        self.paged_length += growth
-        self.paged_bytes += sum([len(page.record) for page in pages]) - sum([len(page.record) for page in old])
+        self._bounds, self.paged_length, self.paged_bytes = bounds, length, size
 
     # ---------------------------------------------------------------- reading
     def __len__(self) -> int:
@@ -111,25 +112,29 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
             found += self._part(number).slice(first, end)
         return found
 
-    def find(self, element: bytes, stop: int, most: int, /) -> list[int]:
+    def find(self, element: bytes, stop: int, most: int, examine: Callable[[int], None] | None = None, /) -> list[int]:
+        """``examine`` gets the length of the elements that were compared, a part at a time."""
         found, passed, step = list[int](), 0, -1 if most < 0 else 1
         for number in range(-1, len(self._pages) + 1)[::step]:
             if passed >= stop or len(found) == abs(most):
                 break
             part = self._part(number)
-            offsets = part.find(element, min(len(part), stop - passed), most - step * len(found))
+            offsets = part.find(element, count := min(len(part), stop - passed), most - step * len(found))
             found += [passed + offset for offset in offsets]
+            if examine is not None:
+                count = offsets[-1] + 1 if len(found) == abs(most) else count
+                examine(part.bytes_between(len(part) - count, len(part)) if most < 0 else part.bytes_between(0, count))
             passed += len(part)
         return found
 
     def bytes_between(self, start: int, stop: int) -> int:
-        """Return the total length of the elements in a range. At most two pages are read."""
+        """At most two pages are read."""
         size, bounds = 0, self._bounds
         for number, first, end in self._spans(start, stop):
             if 0 <= number < len(self._pages) and end - first == bounds[number + 1] - bounds[number]:
                 size += len(self._pages[number].record) - _LENGTH_BYTES * (end + 1)
             else:
-                size += bytes_between(self._part(number), first, end)
+                size += self._part(number).bytes_between(first, end)
         return size
 
     def memory(self, samples: int) -> int:
@@ -207,7 +212,7 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
         if part and len(record) <= 2 * pager.page_bytes:
             self._splice(number, number + 1, [Page(pager, record)], [len(part)])
         else:
-            self._replace_pages(number, number + 1, pager, [*_cut([*part], pager.page_bytes)])
+            self._replace_pages(number, number + 1, pager, [*_cut(part, pager.page_bytes)])
 
     def _replace_pages(self, start: int, stop: int, pager: Pager, runs: list[list[bytes]]) -> None:
         self._splice(start, stop, [Page(pager, pack_parts(run)) for run in runs], [*map(len, runs)])
@@ -257,50 +262,58 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
 
     def page_out(self, pager: Pager, wanted: int) -> int:
         self._own_ends()
-        head, tail, goal = self.head, self.tail, self.paged_bytes + wanted
-        while (left := goal - self.paged_bytes) > 0:
-            if runs := _full_runs(tail.slice(0, min(len(tail), _BATCH_LENGTH)), pager, left):
-                self._replace_pages(len(self._pages), len(self._pages), pager, runs)
-                tail.trim(sum(map(len, runs)), len(tail))
-            elif runs := _full_runs(head.slice(max(len(head) - _BATCH_LENGTH, 0), len(head))[::-1], pager, left):
-                self._replace_pages(0, 0, pager, [run[::-1] for run in reversed(runs)])
-                head.trim(0, len(head) - sum(map(len, runs)))
-            else:
+        before = self.paged_bytes
+        for end in (self.tail, self.head):
+            while (left := wanted - self.paged_bytes + before) > 0 and (runs := self._full_runs(end, pager, left)):
+                self._give_up(end, pager, runs)
+        for end in (self.tail, self.head) if self.paged_bytes == before else ():  # each has at most one run left
+            if end and len(pack_container(end)) >= pager.page_bytes // SHORT_PAGE_SHARE:
+                self._give_up(end, pager, [[*end]])
+        return self.paged_bytes - before
+
+    def _full_runs(self, end: ListValue, pager: Pager, wanted: int) -> list[list[bytes]]:
+        """Return the innermost runs of an end that fill a page, up to about ``wanted`` bytes. One element is left."""
+        runs, left, wanted = [], len(end), min(wanted, _BATCH_PAGES * pager.page_bytes)
+        for run in _cut(end if end is self.tail else reversed(end), pager.page_bytes):
+            if not (left := left - len(run)):
                 break
-        for end in (tail, head) if goal - self.paged_bytes == wanted else ():  # each has at most one run left
-            if end and len(record := pack_container(end)) >= pager.page_bytes // SHORT_PAGE_SHARE:
-                at = 0 if end is head else len(self._pages)
-                self._splice(at, at, [Page(pager, record)], [len(end)])
-                end.clear()
-        return self.paged_bytes - goal + wanted
+            runs.append(run)
+            if (wanted := wanted - max(pager.page_bytes, len(run[-1]))) <= 0:
+                break
+        return runs if end is self.tail else [run[::-1] for run in reversed(runs)]
+
+    def _give_up(self, end: ListValue, pager: Pager, runs: list[list[bytes]]) -> None:
+        length, at = len(self), len(self._pages) if end is self.tail else 0
+        try:
+            self._replace_pages(at, at, pager, runs)
+            self._drop_copies(end, length)
+        except MemoryError:
+            self._drop_copies(end, length)
+            raise
 
     def page_in(self) -> None:
         self._own_ends()
-        self._load_last()
+        length = len(self)
+        try:
+            self._load_last()
+        except MemoryError:
+            self._drop_copies(self.tail, length)
+            raise
+
+    def _drop_copies(self, end: ListValue, length: int) -> None:
+        """Return to ``length`` elements, by removing those of an end that are also in the page next to it."""
+        copies = len(self) - length
+        end.trim(*((copies, len(end)) if end is self.tail else (0, len(end) - copies)))
 
 
-def bytes_between(elements: ListValue | PagedList, start: int, stop: int) -> int:
-    """Return the total length of the elements in a range of any list."""
-    if isinstance(elements, PagedList):
-        return elements.bytes_between(start, stop)
-    return sum(map(len, elements if stop - start == len(elements) else elements.slice(start, stop)))
-
-
-def _cut(elements: list[bytes], page_bytes: int) -> Iterator[list[bytes]]:
+def _cut(elements: Iterable[bytes], page_bytes: int) -> Iterator[list[bytes]]:
     """Divide elements into runs that each fill a page, except for the last."""
-    ends, start = [*accumulate(map(len, elements), initial=0)], 0
-    while start < len(elements):
-        stop = min(bisect_left(ends, ends[start] + page_bytes, start), start + _PAGE_LENGTH_MAX)
-        yield elements[start:stop]
-        start = stop
-
-
-def _full_runs(elements: list[bytes], pager: Pager, wanted: int) -> list[list[bytes]]:
-    """Return the first runs that fill a page, up to about ``wanted`` bytes. At least one element is left."""
-    runs, left = [], len(elements)
-    for run in _cut(elements, pager.page_bytes):
-        if wanted <= 0 or not (left := left - len(run)):
-            break
-        runs.append(run)
-        wanted -= max(pager.page_bytes, len(run[-1]))
-    return runs
+    run, size = [], 0
+    for element in elements:
+        run.append(element)
+        size += len(element)
+        if size >= page_bytes or len(run) == _PAGE_LENGTH_MAX:
+            yield run
+            run, size = [], 0
+    if run:
+        yield run

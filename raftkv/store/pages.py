@@ -9,8 +9,9 @@ As with cold values (:mod:`raftkv.store.cold`), each replica has its own pages, 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import count
+from threading import get_ident
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from weakref import WeakValueDictionary, ref
 
@@ -42,7 +43,9 @@ class RecordStore(Protocol):
 
 
 class Pageable(Protocol):
-    """A collection that can keep elements in pages. Moving them is no change, and no savepoint may be open meanwhile."""
+    """A collection that can keep elements in pages. Moving them is no change, even if it ends in a MemoryError, and no
+    savepoint may be open meanwhile.
+    """
 
     @property
     def paged_length(self) -> int:
@@ -60,6 +63,13 @@ class Pageable(Protocol):
 
     def page_in(self) -> None:
         """Bring one page back into memory. There must be one."""
+
+
+class PageMiss(BaseException):
+    """Unwinds a read that can run again once a record has been fetched. See :attr:`Pager.deferring_thread`."""
+
+    def __init__(self, stub: ColdValue) -> None:
+        self.stub = stub
 
 
 class Page:
@@ -82,7 +92,13 @@ class Page:
             self.pager.stubs -= 1
 
     def read(self) -> bytes:
-        return self.record if isinstance(self.record, bytes) else self._store.read((self.record,))[0]
+        if isinstance(stub := self.record, bytes):
+            return stub
+        if (fetched := self.pager.fetched.get(stub)) is not None:
+            return fetched
+        if self.pager.deferring_thread == get_ident() and stub.size <= _DECODED_BYTES_MAX:
+            raise PageMiss(stub)
+        return self._store.read((stub,))[0]
 
     def decoded(self, decode: Callable[[bytes], T]) -> T:
         """Return the contents, which must not be changed. Those of the latest pages are kept for sequential readers."""
@@ -108,6 +124,10 @@ class Pager:
         self.resident_bytes = 0
         """The size of the others. They wait for :meth:`flush`, or hold an element that is too large to move."""
         self.decoded: deque[ref[Page]] = deque()
+        self.deferring_thread: int | None = None
+        """Set while a thread runs a read outside the log that gets :class:`PageMiss` instead of waiting for the disk."""
+        self.fetched: Mapping[ColdValue, bytes] = {}
+        """The records of such reads, while they run again."""
         self._unwritten: WeakValueDictionary[int, Page] = WeakValueDictionary()
         self._numbers = count()
         self._added_bytes = 0

@@ -15,7 +15,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 from contextlib import suppress
-from sys import getsizeof, maxsize
+from sys import getsizeof
 from typing import Any, Final
 
 from raftkv.fast import ColdValue
@@ -30,6 +30,8 @@ WORK_MAX: Final = 30_000
 """The pace of the sweep and its longest step. Comparing one key is one unit of work, which takes about 0.2 µs."""
 _SLOT_WORK: Final = 60
 _MEASURE_WORK: Final = 10
+_PAGED_BYTES: Final = 512 * 1024
+_PAGED_BYTES_PER_WORK: Final = 128
 _SAMPLES: Final = 64
 """The elements from which the size of a container that no database uses any more is extrapolated."""
 
@@ -47,6 +49,7 @@ class SharedUsage:
         self.swept_slots = 0
         self._by_slot = array("q", bytes(8 * SLOTS))
         self._credit = self._swept_ms = 0
+        self._has_paged = False
 
     def refresh(self, families: Sequence[Sequence[SharingTables]], now_ms: int) -> None:
         """Sweep as many slots as the time since the last call allows."""
@@ -59,8 +62,9 @@ class SharedUsage:
             self._by_slot[slot] += size
         while self._credit > 0:
             slot = self.swept_slots % SLOTS
-            self.swept_slots += 1
+            self._has_paged = False
             size = sum([self._sweep(family, slot) for family in families])
+            self.swept_slots += not self._has_paged  # the slot may have more to page
             self.used += size - self._by_slot[slot]
             self._by_slot[slot] = size
         self.is_behind &= self.swept_slots < SLOTS
@@ -78,8 +82,10 @@ class SharedUsage:
             holder = next((member for member in family if member.bucket(slot) is bucket), None)
             if holder is None:
                 for _, value in items:
-                    if self.pager is not None and paged_bytes(value):
-                        value.page_out(self.pager, maxsize)
+                    if self.pager is not None and paged_bytes(value) and not self._has_paged:
+                        freed = value.page_out(self.pager, _PAGED_BYTES)
+                        self._credit -= freed // _PAGED_BYTES_PER_WORK
+                        self._has_paged = freed > 0
                 size += _measure(first, items)
             elif (ledger := holder.ledger) is not None:
                 for key, value in items:

@@ -6,7 +6,7 @@ Entries are stored in blocks (:mod:`raftkv.store.stream_blocks`):
 
 * append: add to the last block;
 * lookup: binary search over the blocks, then over the rows of one block;
-* trim: drop whole blocks, then the front of one block;
+* trim: drop whole blocks, then the front of one block. They leave a gap at the front of the list, which is closed rarely;
 * delete: shift the rest of one block.
 
 A block ends where Redis would start a new radix tree node, because that determines what ``MAXLEN ~`` removes. For the
@@ -19,11 +19,11 @@ With tiering, one range of the blocks may be in pages. They keep their positions
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice, starmap, zip_longest
-from operator import eq, indexOf, itemgetter
+from operator import eq, itemgetter
 from struct import Struct
 from sys import getsizeof
 from types import MappingProxyType
@@ -92,6 +92,8 @@ _NO_GROUPS: Final[Mapping[bytes, Group]] = MappingProxyType({})
 """Shared by the streams without groups, because an empty dict is a tenth of a short stream."""
 _EMPTY_DICT_BYTES: Final = 64
 _SAMPLED_BLOCKS: Final = 16
+_GAP_SHARE: Final = 8
+"""The gap is at most this fraction of the list of blocks. ``fast/streams.h`` has the same number."""
 _STREAM_BYTES: Final = 400
 _BLOCK_OVERHEAD_BYTES: Final = 260
 """The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
@@ -195,10 +197,12 @@ class Stream:
     its groups.
     """
 
-    __slots__ = ("_counts", "_paged", "_saved", "blocks", "deleted_id", "groups")
+    __slots__ = ("_counts", "_gap", "_paged", "_saved", "blocks", "deleted_id", "groups")
 
     def __init__(self) -> None:
         self.blocks: list[Stored] = []
+        self._gap = 0
+        """The position of the first block. The list holds None before it. It is 0 while the stream is logging."""
         self._counts = bytearray(_COUNTS.size)
         self.deleted_id = ID_MIN
         """The highest ID removed by XDEL. Trimming does not affect it."""
@@ -209,7 +213,7 @@ class Stream:
     def copy(self) -> Stream:
         """Return an independent stream with the same contents. Its blocks stay sealed until they change."""
         stream = Stream()
-        stream.blocks = [(block.sealed() if isinstance(block, Block) else block).copy() for block in self.blocks]
+        stream.blocks = [(block.sealed() if isinstance(block, Block) else block).copy() for block in self._stored()]
         stream._counts, stream._paged = self._counts.copy(), self._paged
         stream.deleted_id = self.deleted_id
         stream.groups = {name: group.copy() for name, group in self.groups.items()} or _NO_GROUPS
@@ -238,12 +242,25 @@ class Stream:
 
     def each_block(self) -> Iterable[AnyBlock]:
         """Return all blocks for reading. More may be paged out meanwhile."""
-        return _read_all(self.blocks[:]) if self._paged.blocks else self._resident()[:]
+        return _read_all(self._stored()) if self._paged.blocks else self._resident()[:]
+
+    def _stored(self) -> list[Stored]:
+        return self.blocks[self._gap :]
+
+    @property
+    def block_count(self) -> int:
+        return len(self.blocks) - self._gap
+
+    def first_ids(self, count: int) -> list[Id]:
+        """Return the ``first`` of each of the oldest ``count`` blocks."""
+        numbers = range(self._gap, len(self.blocks))[:count]
+        blocks = map(self.block_at, numbers) if self._paged.blocks else self.blocks[numbers.start : numbers.stop]
+        return [block.first for block in blocks]
 
     def block_at(self, number: int) -> AnyBlock:
         """Return a block for reading."""
         block = self.blocks[number]
-        return block.read()[number - self._start_of(block, number)] if isinstance(block, PagedBlocks) else block
+        return block.read()[number - self._start_of(block, number)] if type(block) is PagedBlocks else block
 
     def used_blocks(self) -> int:
         """Return the number of blocks that have entries."""
@@ -277,7 +294,7 @@ class Stream:
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
-        size = _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks) + self._paged.size
+        size = _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * (len(self.blocks) - self._gap) + self._paged.size
         for block in self._resident():
             size += block.size
         return size + sum(map(Group.memory, self.groups.values())) if self.groups else size
@@ -325,7 +342,7 @@ class Stream:
 
     def _rows(self, *, compact: bool) -> Iterator[tuple[bytes | bytearray, ...]]:
         """With ``compact``, a block may have no rows, and the form of :mod:`raftkv.fast.stored_blocks` as its data."""
-        yield bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))
+        yield bytes(self._counts) + self.deleted_id, _BLOCKS.pack(self.block_count)
         fields: tuple[bytes, ...] = ()
         for block in self.each_block():
             names = b"" if block.fields == fields else pack_parts(block.fields)
@@ -415,6 +432,8 @@ class Stream:
     # ------------------------------------------------------------ savepoints
     def save(self, log: UndoLog) -> bool:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
+        if self._gap:
+            self._close_gap()
         earlier, count = self._saved, len(self.blocks)
         saved = self._saved = _Saved(count, self._paged, {}, [])
         log.append((Stream._undo, self, saved, earlier, self._counts[:], self.deleted_id, {**self.groups}))
@@ -446,7 +465,7 @@ class Stream:
     def _undo_appends(self, last: Block, end: bytes) -> None:
         """The step of ``save_stream_end`` in ``fast/streams.c``."""
         self._counts[:], *sizes, count = _END.unpack(end)
-        self.blocks[count - 1 :] = [last]
+        self.blocks[self._gap + count - 1 :] = [last]
         last.cut_back(*sizes)
 
     @merges(_undo)
@@ -477,7 +496,7 @@ class Stream:
         than the IDs recorded in those blocks.
         """
         if not len(self):
-            self._drop_blocks(0, len(self.blocks))
+            self._drop_blocks(self._gap, len(self.blocks))
         _COUNTS.pack_into(self._counts, 0, last_id, len(self), added)
 
     def _grow(self, by: int) -> None:
@@ -487,15 +506,16 @@ class Stream:
     @property
     def first_entry_id(self) -> Id:
         """The ID of the oldest entry, or ID_MIN if the stream is empty."""
-        for number, block in enumerate(self.blocks):
-            if block.live and (block := self.block_at(number)).live:
+        for number in range(self._gap, len(self.blocks)):
+            block = self.blocks[number]
+            if block.live and (type(block) is not PagedBlocks or (block := self.block_at(number)).live):
                 return block.oldest
         return ID_MIN
 
     @property
     def last_entry_id(self) -> Id:
         """The ID of the newest entry, or ID_MIN if the stream is empty."""
-        for number in reversed(range(len(self.blocks))):
+        for number in range(len(self.blocks) - 1, self._gap - 1, -1):
             if (block := self.block_at(number)).live:
                 return block.readable().id_at(block.live - 1)
         return ID_MIN
@@ -572,7 +592,8 @@ class Stream:
 
     def _editable(self, number: int) -> Block:
         """Like ``opened``, for a block that was just read: a copy costs less than decoding it again."""
-        self._load_first_page()
+        if self._paged.blocks:
+            self._load_first_page()
         block = self.blocks[number]
         if isinstance(block, PagedBlocks):
             return self.block_at(number).readable().copy()
@@ -587,16 +608,29 @@ class Stream:
             within = max(start, self._start_of(run, stop - 1))
             self._edit_page(run, within, stop, [])
             stop = within
-        self._splice(start, stop, [])
-        self._load_first_page()
+        if start == self._gap and stop * _GAP_SHARE <= len(self.blocks) and self._saved is None:
+            gap: list[Any] = [None] * (stop - start)
+            self._splice(start, stop, gap)
+            self._gap = stop
+        else:
+            self._splice(start, stop, [])
+            if self._gap * _GAP_SHARE > len(self.blocks) or start == self._gap > 0:
+                self._close_gap()
+        if self._paged.blocks:
+            self._load_first_page()
+
+    def _close_gap(self) -> None:
+        del self.blocks[: self._gap]
+        self._gap = 0
 
     def _splice(self, start: int, stop: int, new: list[Stored]) -> None:
         """Replace a range of blocks, which must not divide a page."""
         if (saved := self._saved) is not None:
             saved.log_splice(start, self.blocks[start:stop], len(new))
-        if new or self._paged.blocks:
-            self._paged = self._paged.plus(self.blocks[start:stop], -1).plus(new)
-        self.blocks[start:stop] = new
+        paged = self._paged
+        if paged.blocks or (new and type(new[0]) is PagedBlocks):
+            paged = paged.plus(self.blocks[start:stop], -1).plus(new)
+        self.blocks[start:stop], self._paged = new, paged  # in this order, a MemoryError changes nothing
         if saved is not None and self.blocks:
             saved.log_block(len(self.blocks) - 1, self.blocks[-1])
 
@@ -605,7 +639,7 @@ class Stream:
         if type(run := self.blocks[number]) is PagedBlocks:
             self._edit_page(run, number, number + 1, [block.sealed()])
         else:
-            self.blocks[number] = block.sealed() if 0 < number < len(self.blocks) - 1 else block
+            self.blocks[number] = block.sealed() if self._gap < number < len(self.blocks) - 1 else block
         self._grow(-removed)
 
     def trim_to_length(self, max_length: int, limit: int | None = None) -> int:
@@ -625,9 +659,10 @@ class Stream:
         return self._trim(gone, removed, self.block_at(gone).readable().count_below(entry_id) if exact else 0)
 
     def _oldest_blocks(self, excess: int, limit: int | None, below: Id | None) -> tuple[int, int]:
-        """Return how many whole blocks a trim removes, and their number of entries. Pages are passed without being read."""
-        blocks, most = self.blocks, min(excess, limit or excess)
-        gone = removed = 0
+        """Return where the whole blocks that a trim removes end, and their number of entries. Pages are passed unread."""
+        if self._paged.blocks and excess > 0:
+            self._load_first_page()
+        blocks, most, gone, removed = self.blocks, min(excess, limit or excess), self._gap, 0
         while gone < len(blocks) and removed < excess:
             block = blocks[gone]
             if type(block) is PagedBlocks:
@@ -640,17 +675,28 @@ class Stream:
             gone, removed = gone + 1, removed + block.live
         return gone, removed
 
-    def trim_with_groups(self, max_length: int, below: Id | None, limit: int, *, acked: bool) -> tuple[int, int]:
+    def trim_with_groups(
+        self,
+        max_length: int,
+        below: Id | None,
+        limit: int,
+        *,
+        acked: bool,
+        dry_run: Callable[[int], None] | None = None,
+    ) -> tuple[int, int]:
         """Trim the entries that every group has acknowledged, or without ``acked`` all entries and their references.
         Return the number removed and the number examined.
 
         Trimming stops at ``max_length`` entries, at the ID ``below`` if one is given, and before a block that could
         raise the number removed above ``limit`` (0 means no maximum). As in Redis, it also ends with the first block
         that an unconditional trim would not remove whole.
+
+        With ``dry_run``, nothing changes, and that is called with the size of each block that the trim examines.
         """
         last = self.read_by_all if acked else ID_MAX
-        removed = examined = number = 0
-        while number < len(self.blocks) and (excess := len(self) - max_length) > 0:
+        removed = examined = kept = 0
+        wanted = len(self) - max_length
+        while (number := self._gap + kept) < len(self.blocks) and (excess := wanted - removed) > 0:
             block = self.block_at(number).readable()
             if block.first > last or (limit and removed + block.live > limit):
                 break
@@ -659,10 +705,12 @@ class Stream:
             taken: Sequence[int] = range(min(len(ids), excess))
             if acked:
                 taken = self._unreferenced(ids)[:excess]
-            else:
+            elif dry_run is None:
                 for group in self.groups.values():
                     group.acknowledge_all(ids[:excess])
-            if taken:
+            if dry_run is not None:
+                dry_run(block.size)
+            elif taken:
                 block = self._editable(number)
                 block.remove_all(taken)
                 self._put_back(number, block, len(taken))
@@ -670,8 +718,8 @@ class Stream:
             examined += taken[-1] + 1 if len(taken) == excess else len(ids)
             if not is_whole:
                 break
-            if block.live:
-                number += 1
+            if block.live or dry_run is not None:
+                kept += 1
             else:
                 self._drop_blocks(number, number + 1)
         return removed, examined
@@ -683,17 +731,17 @@ class Stream:
             free = group.not_pending(free)
         return range(len(ids)) if len(free) == len(ids) else [bisect_left(ids, entry_id) for entry_id in free]
 
-    def _trim(self, blocks: int, removed: int, entries: int) -> int:
-        """Remove the oldest ``blocks`` blocks, which hold ``removed`` entries, and then the oldest ``entries`` entries of the
+    def _trim(self, stop: int, removed: int, entries: int) -> int:
+        """Remove the blocks before ``stop``, which hold ``removed`` entries, and then the oldest ``entries`` entries of the
         next block. Return the total number of entries removed.
         """
-        if blocks:
-            self._drop_blocks(0, blocks)
+        if stop > self._gap:
+            self._drop_blocks(self._gap, stop)
             self._grow(-removed)
         if entries:
-            block = self._editable(0)
+            block = self._editable(self._gap)
             block.cut_front(entries)
-            self._put_back(0, block, entries)
+            self._put_back(self._gap, block, entries)
         return removed + entries
 
     # ------------------------------------------------------------ pages
@@ -707,19 +755,21 @@ class Stream:
 
     def _paged_range(self) -> tuple[int, int]:
         """Return the positions of the paged blocks. At most one page's worth of others precedes them."""
-        start = indexOf(map(type, self.blocks), PagedBlocks) if self._paged.blocks else 0
+        start = self._gap
+        while self._paged.blocks and type(self.blocks[start]) is not PagedBlocks:
+            start += 1
         return start, start + self._paged.blocks
 
     def _resident(self) -> list[AnyBlock]:
         blocks: list[Any] = self.blocks
         if not self._paged.blocks:
-            return blocks
+            return blocks[self._gap :] if self._gap else blocks
         start, stop = self._paged_range()
-        return blocks[:start] + blocks[stop:]
+        return blocks[self._gap : start] + blocks[stop:]
 
     def _start_of(self, run: PagedBlocks, number: int) -> int:
         """Return the first position of the page that holds a block."""
-        return bisect_left(self.blocks, run.first, max(number - run.length, 0), number, key=_KEY)
+        return bisect_left(self.blocks, run.first, max(number - run.length, self._gap), number, key=_KEY)
 
     def _edit_page(self, run: PagedBlocks, start: int, stop: int, new: list[AnyBlock]) -> None:
         """Replace a range of the blocks within one page."""
@@ -736,11 +786,11 @@ class Stream:
 
     def _load_first_page(self) -> None:
         """Keep a queue's oldest entries in memory. An undo log would then keep all that a request removes."""
-        if self._paged.blocks and self._saved is None and self.blocks[0].size <= _LOADED_FACTOR * PAGE_BYTES:
-            self._load_page(0)
+        if self._saved is None and self.blocks[self._gap].size <= _LOADED_FACTOR * PAGE_BYTES:
+            self._load_page(self._gap)
 
     def fixed_bytes(self) -> int:
-        size = sum([self.block_at(number).measure() for number in range(self._paged_range()[0])])
+        size = sum([self.block_at(number).measure() for number in range(self._gap, self._paged_range()[0])])
         return size + PAGE_BYTES // 2 + 8 * len(self.blocks) + sum(map(Group.memory, self.groups.values()))
 
     def page_out(self, pager: Pager, wanted: int) -> int:
@@ -761,11 +811,13 @@ class Stream:
 
     # ------------------------------------------------------------ look-up
     def _block_index(self, entry_id: Id) -> int:
-        """Return the index of the block that would contain ``entry_id``, or 0 if the ID precedes all blocks."""
-        after = bisect_right(self.blocks, entry_id, key=_KEY)
-        if after and type(run := self.blocks[after - 1]) is PagedBlocks:
+        """Return the index of the block that would contain ``entry_id``, or of the first if the ID precedes all."""
+        after = bisect_right(self.blocks, entry_id, self._gap, key=_KEY)
+        if after == self._gap:
+            return after
+        if type(run := self.blocks[after - 1]) is PagedBlocks:
             after += bisect_right(run.read(), entry_id, key=_KEY) - run.length
-        return max(after - 1, 0)
+        return after - 1
 
     def _find(self, entry_id: Id) -> tuple[int, int] | None:
         """Return the index of an entry's block and its position there, or None if it does not exist."""
@@ -790,7 +842,7 @@ class Stream:
         """Return about how many entries a stream that is not empty has in a range, and how many fields each has."""
         numbers = range(self._block_index(low), self._block_index(high) + 1)
         widths = [len(self.block_at(number).fields) for number in numbers[:: len(numbers) // _SAMPLED_BLOCKS + 1]]
-        return len(self) * len(numbers) // len(self.blocks), sum(widths) // max(len(widths), 1)
+        return len(self) * len(numbers) // self.block_count, sum(widths) // max(len(widths), 1)
 
     def bytes_between(self, low: Id, high: Id, count: int | None, *, reverse: bool = False) -> int:
         """Return the size of the blocks from which :meth:`between` may take entries, but for the one in which it begins."""
@@ -825,11 +877,11 @@ class Stream:
 
     def _read(self, low: Id, high: Id, count: int | None, form: int, *, reverse: bool = False) -> list[Any]:
         count = len(self) if count is None else count
-        if (found := read_stream_range(self.blocks, low, high, count, reverse, form)) is not None:
+        if (found := read_stream_range(self.blocks, low, high, count, reverse, form, self._gap)) is not None:
             return found
         found, step = [], -1 if reverse else 1
         number = self._block_index(high if reverse else low)
-        while 0 <= number < len(self.blocks) and (left := count - len(found)) > 0 and low <= high:
+        while self._gap <= number < len(self.blocks) and (left := count - len(found)) > 0 and low <= high:
             if self.blocks[number].last < low if reverse else self.blocks[number].first > high:
                 break
             block = self.block_at(number)

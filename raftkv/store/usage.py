@@ -20,7 +20,7 @@ from raftkv.store.keyspace import Database
 from raftkv.store.memory import ACCOUNTING_BYTES, DEADLINE_BYTES
 from raftkv.store.pages import Pager
 from raftkv.store.shared_usage import SharedUsage
-from raftkv.store.slots import SLOTS
+from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import value_type_of
 
 SMALL_ELEMENTS_MAX: Final = 64
@@ -127,9 +127,9 @@ class MemoryUsage:
         ledger, stored = self.ledger, self.database.stored
         for key in ledger.changed:
             value, known = stored(key), self._large.get(key)
-            if type(value) is ColdValue:
+            if type(value) is ColdValue or (self.database.is_copy and self._is_counted_elsewhere(key)):
                 value = None
-                ledger.forget(key)  # it has a row if a command moved the stub here
+                ledger.forget(key)  # it has a row if a command moved the stub here, or a rollback the shared value
             if known is not None:
                 elements, size = known
                 is_same = value is not None and ledger.row(key)[0] and not value_type_of(value).is_scalar
@@ -154,6 +154,14 @@ class MemoryUsage:
             elements, size = self._large.pop(key)
             self._credit -= max(elements, size // _PAGEABLE_ELEMENT_BYTES) if key in self._fixed else elements
             self._measure(key, stored(key))
+
+    def _is_counted_elsewhere(self, key: bytes) -> bool:
+        """Return whether an older database of the family holds the same value (:mod:`raftkv.store.shared_usage`)."""
+        family, slot = self.database.family, key_slot(key)
+        own = self.database.bucket(slot)
+        return key in own and any(
+            own.shares(older.bucket(slot), key) for older in family[: family.index(self.database)]
+        )
 
     def _resize(self, key: bytes, value: Any, size: int) -> None:
         self.ledger.resize(key, size)

@@ -6,10 +6,12 @@ Error messages and limits follow Redis: https://redis.io/docs/latest/develop/dat
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, printable_arg, syntax_error
+from raftkv.commands.held_values import scan_budget
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, RefusedError
 from raftkv.rules import versioned
@@ -115,13 +117,23 @@ class TrimOptions:
         """Trim the stream and return the number of entries removed."""
         limit = self.limit if self.approximate else None
         if self.strategy and self.policy in {DELREF, ACKED}:
-            below = self.min_id if self.strategy == b"MINID" else None
-            removed, examined = stream.trim_with_groups(self.max_length, below, limit or 0, acked=self.policy == ACKED)
+            removed, examined = self._trim_with_groups(stream, self.max_length)
             ctx.examined += examined * (1 + len(stream.groups))
             return removed
         if self.strategy == b"MAXLEN":
             return stream.trim_to_length(self.max_length, limit)
         return stream.trim_below(self.min_id, limit) if self.strategy else 0
+
+    def admit(self, ctx: Context, stream: Stream, added: int = 0) -> None:
+        """Raise LimitError if a trim after ``added`` more entries would read too much. KEEPREF drops pages unread."""
+        if self.strategy and self.policy in {DELREF, ACKED} and (budget := scan_budget(ctx)) is not None:
+            self._trim_with_groups(stream, self.max_length - added, budget.examine)
+
+    def _trim_with_groups(
+        self, stream: Stream, max_length: int, dry_run: Callable[[int], None] | None = None
+    ) -> tuple[int, int]:
+        below, limit = self.min_id if self.strategy == b"MINID" else None, self.approximate and self.limit
+        return stream.trim_with_groups(max_length, below, limit or 0, acked=self.policy == ACKED, dry_run=dry_run)
 
 
 def trim_option_words(argv: Argv) -> Argv:

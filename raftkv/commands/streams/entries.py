@@ -55,13 +55,12 @@ def entries_bytes(ctx: Context, stream: Stream, low: Id, high: Id, count: int | 
     return size + objects_bytes(stream, low, high, count)
 
 
-def require_entries(ctx: Context, stream: Stream, ids: Iterable[Id], size: int = 0) -> int:
-    """Raise LimitError unless the entries with these IDs fit into a reply, beside contents of ``size`` bytes. Return the
-    sum. One entry always fits.
+def require_entries(ctx: Context, entries: Iterable[tuple[Stream, Id]], size: int = 0) -> None:
+    """Raise LimitError unless the entries with these IDs fit into a reply, beside contents of ``size`` bytes. One entry
+    always fits.
     """
-    for entry_id in islice(ids, 1, None) if may_be_paged(ctx) else ():
+    for stream, entry_id in islice(entries, 1, None) if may_be_paged(ctx) else ():
         ctx.require_memory(reply_bytes(size := size + sum(map(len, stream.get(entry_id) or ()))))
-    return size
 
 
 def objects_bytes(stream: Stream, low: Id, high: Id, count: int | None) -> int:
@@ -120,6 +119,8 @@ def xadd(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("Elements are too large to be stored")
     if stream is None:
         stream = create_stream(ctx, argv[1])
+    elif trim.policy:
+        trim.admit(ctx, stream, 1)
     _append(ctx, stream, entry_id, fields)
     trim(ctx, stream)
     ctx.db.touch(argv[1])
@@ -248,8 +249,11 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=False, version=ctx.version)
     check_trim(trim, adds=False)
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
-    removed = 0 if stream is None else trim(ctx, stream)
-    if removed:
+    if stream is None:
+        return 0
+    if trim.policy:
+        trim.admit(ctx, stream)
+    if removed := trim(ctx, stream):
         ctx.db.touch(argv[1])
     return removed
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from typing import Final
 
 from raftkv.commands import costs
@@ -378,7 +378,7 @@ def xclaim(ctx: Context, argv: Argv) -> Reply:
     ids = _parse_ids(argv[5:])
     options = _parse_claim(argv[5 + len(ids) :], ctx.now_ms)
     if len(ids) > 1 and not options.ids_only:  # each mention of an ID gets its own copy of the entry
-        require_entries(ctx, stream, ids)
+        require_entries(ctx, zip(repeat(stream), ids))
         repeated = [(stream.get(entry_id) or [], times) for entry_id, times in Counter(ids).items() if times > 1]
         ctx.require_memory(sum([times * (ELEMENT_BYTES + len(part)) for fields, times in repeated for part in fields]))
         ctx.require_elements(len(ids), 2 * PAIR_BYTES)
@@ -441,7 +441,7 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     if may_be_paged(ctx):
         tried = islice(group.pending(start), min(_ATTEMPTS_FACTOR * count, len(group)))
         idle = (entry.entry_id for entry in tried if entry.claimable_at_ms(max(idle_ms, 0)) <= ctx.now_ms)
-        require_entries(ctx, stream, islice(idle, count))
+        require_entries(ctx, zip(repeat(stream), islice(idle, count)))
     ctx.db.touch(argv[1])
     _begin_claim(ctx, group, argv[3])
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))

@@ -82,7 +82,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
             count = _FULL_COUNT if count < 0 else count
     info: dict[bytes, Reply] = {
         b"length": len(stream),
-        b"radix-tree-keys": len(stream.blocks),
+        b"radix-tree-keys": stream.block_count,
         b"radix-tree-nodes": _estimate_tree_nodes(ctx, stream),
         b"last-generated-id": id_text(stream.last_id),
         b"max-deleted-entry-id": id_text(stream.deleted_id),
@@ -104,11 +104,9 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
 @versioned
 def _estimate_tree_nodes(_ctx: Context, stream: Stream) -> int:
     """Return the size of Redis' radix tree. That of a long stream is extrapolated."""
-    counted = stream.blocks[:_BLOCKS_COUNTED]
-    if stream.paged_bytes:
-        counted = [*map(stream.block_at, range(len(counted)))]
-    nodes = _cached_tree_nodes(*[block.first for block in counted])
-    return nodes * len(stream.blocks) // len(counted) if counted else nodes
+    counted = stream.first_ids(_BLOCKS_COUNTED)
+    nodes = _cached_tree_nodes(*counted)
+    return nodes * stream.block_count // len(counted) if counted else nodes
 
 
 @lru_cache(maxsize=256)

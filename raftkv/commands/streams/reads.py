@@ -8,9 +8,9 @@ Semantics and error messages follow Redis 8.8: https://redis.io/docs/latest/comm
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Final
 
 from raftkv.commands import costs
@@ -264,12 +264,27 @@ def xread(ctx: Context, argv: Argv) -> Reply:
             )
         wanted.append((key, stream, _read_after(ctx, stream, raw)))
     _check_repeats(ctx, options.keys)
+    if len(wanted) > 1 and may_be_paged(ctx):
+        _require_contents(ctx, [(stream, after) for _, stream, after in wanted if stream is not None], options.count)
     found, size = NamedPairs(), 0
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
             require_reply(ctx, size := size + entries_bytes(ctx, stream, after, ID_MAX, options.count))
             found.append((key, stream.replies_between(id_after(after) or ID_MAX, ID_MAX, options.count)))
     return found or NIL_ARRAY
+
+
+def _require_contents(
+    ctx: Context, new: list[tuple[Stream, Id]], count: int | None, pending: Iterable[tuple[Stream, Id]] = ()
+) -> None:
+    """Raise LimitError unless ``pending`` entries fit into one reply with the entries after an ID in several streams.
+
+    :func:`entries_bytes` leaves out the first entry of each stream, which may be the only one and of any size.
+    """
+    new = [(stream, start) for stream, after in new if (start := id_after(after)) is not None]
+    size = 0 if count == 1 else sum([stream.bytes_between(start, ID_MAX, count) for stream, start in new])
+    first = ((stream, entry_id) for stream, start in new for entry_id in stream.ids_between(start, ID_MAX, 1))
+    require_entries(ctx, chain(first, pending), size)
 
 
 @versioned
@@ -353,15 +368,22 @@ def _admit_delivery(ctx: Context, wanted: list[tuple[bytes, Stream, Group, Id]],
         check_growth(ctx.memory or new_budget(ctx))
     if (is_paged := may_be_paged(ctx)) or not 0 < (options.count or 0) <= BLOCK_ENTRIES:
         ctx.require_memory(sum([_delivery_bytes(ctx, *item[1:], options) for item in wanted]))
-    size = 0
-    for _, stream, group, after in wanted if is_paged else ():
+    if is_paged and (len(wanted) > 1 or wanted[0][3] != _NEW or options.claim_ms is not None):
+        new = [(stream, group.last_id) for _, stream, group, after in wanted if after == _NEW]
+        _require_contents(ctx, new, options.count, _delivered_again(ctx, wanted, options))
+
+
+def _delivered_again(
+    ctx: Context, wanted: list[tuple[bytes, Stream, Group, Id]], options: _Options
+) -> Iterator[tuple[Stream, Id]]:
+    for _, stream, group, after in wanted:
         if after != _NEW and (consumer := group.consumers.get(options.consumer)) is not None:
             again = group.pending(id_after(after) or ID_MIN, consumer)
         elif after == _NEW and options.claim_ms is not None:
             again = _idle(ctx, stream, group, options.claim_ms)
         else:
             continue
-        size = require_entries(ctx, stream, (entry.entry_id for entry in islice(again, options.count)), size)
+        yield from ((stream, entry.entry_id) for entry in islice(again, options.count))
 
 
 def _delivery_bytes(ctx: Context, stream: Stream, group: Group, after: Id, options: _Options) -> int:

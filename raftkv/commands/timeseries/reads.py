@@ -28,10 +28,7 @@ _COMMON: Final[dict[str, Any]] = {
 
 
 def _open_bucket(ctx: Context, key: bytes, series: TimeSeries, work: QueryWork) -> Sample | None:
-    compactor = Compactor(ctx.keyspace, ctx.db)
-    sample = compactor.open_bucket(key, series)
-    work.samples.spend(compactor.examined)
-    return sample
+    return Compactor(ctx.keyspace, ctx.db).open_bucket(key, series, work.samples.spend)
 
 
 def newest_row(ctx: Context, key: bytes, series: TimeSeries, work: QueryWork, *, latest: bool) -> Row:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftkv.commands.args import parse_int, wrong_arity
+from raftkv.commands.held_values import scan_budget
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.timeseries.args import (
@@ -30,10 +31,11 @@ from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.timeseries.compaction import Compactor
-from raftkv.store.timeseries.samples import CHUNK_SAMPLES
+from raftkv.store.timeseries.samples import CHUNK_SAMPLES, SAMPLE_BYTES
 from raftkv.store.timeseries.series import RULES_MAX, Rule, Settings, TimeSeries
 from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.versions import V8
+from raftkv.work import ScanBudget
 
 _COMMON: Final[dict[str, Any]] = {"group": "timeseries", "since": "RedisTimeSeries 1.0.0", "version": V8}
 _ADD_COMPLEXITY: Final = "O(log N), plus the samples of each compaction bucket that closes or changes"
@@ -115,11 +117,13 @@ class _Writer:
     once however many of its samples the command changes.
     """
 
-    __slots__ = ("_ctx", "_pending")
+    __slots__ = ("_admitted", "_ctx", "_pending")
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._pending: dict[bytes, tuple[TimeSeries, list[int], list[int]]] = {}
+        self._admitted: tuple[ScanBudget, set[tuple[bytes, int, int, int]]] | None = None
+        """The budget for the buckets that :meth:`finish` will compute, and those that it has paid for."""
 
     def add(self, key: bytes, series: TimeSeries, timestamp: int, value: float, policy: str | None = None) -> int:
         """Add a sample and return the reply. Raises CommandError, with nothing changed."""
@@ -139,6 +143,8 @@ class _Writer:
                 raise error("Timestamp is older than retention")
             if timestamp <= newest[0] and (old := series.samples.get(timestamp)) is not None:
                 value = _resolve_duplicate(policy, old, value)
+        if series.rules:
+            self._admit(key, series, timestamp)
         _, closed, inserted = self._pending.setdefault(key, (series, [], []))
         if newest is not None and timestamp > newest[0]:
             closed.append(newest[0])
@@ -148,6 +154,19 @@ class _Writer:
         series.tail = None
         self._ctx.db.touch(key)
         return timestamp
+
+    def _admit(self, key: bytes, series: TimeSeries, timestamp: int) -> None:
+        """Raise LimitError if the buckets to compute, with those of the earlier samples, take too long to read."""
+        if self._admitted is None:
+            if (budget := scan_budget(self._ctx, is_paid=True)) is None:
+                return
+            self._admitted = budget, set()
+        budget, known = self._admitted
+        for bucket in Compactor(self._ctx.keyspace, self._ctx.db).closed_buckets(key, series, timestamp, timestamp):
+            if (key, *bucket) not in known:
+                budget.spend(0)  # once it is used up, even counting is too much
+                budget.examine(SAMPLE_BYTES * series.samples.count(*bucket[1:]))
+                known.add((key, *bucket))
 
     def finish(self) -> None:
         """Apply the compaction rules and the retention of the changed series."""
@@ -311,13 +330,17 @@ def ts_del(ctx: Context, argv: Argv) -> Reply:
     count = series.samples.count(max(first, series.oldest_visible), last)
     if not count:
         return 0
+    compactor = Compactor(ctx.keyspace, ctx.db)
+    if series.rules and (budget := scan_budget(ctx, is_paid=True)) is not None:
+        for _, low, high in compactor.closed_buckets(argv[1], series, first, last):
+            left = series.samples.count(low, high) - series.samples.count(max(low, first), min(high, last))
+            budget.examine(SAMPLE_BYTES * left)
     series.trim()  # deleting the newest sample moves the retention period back
     oldest, newest = series.samples.after(first - 1), series.samples.before(last + 1)
     assert oldest is not None
     assert newest is not None
     series.samples.delete(first, last)
     ctx.db.touch(argv[1])
-    compactor = Compactor(ctx.keyspace, ctx.db)
     compactor.after_delete(argv[1], series, oldest[0], newest[0])
     ctx.examined += compactor.examined
     return count

@@ -42,6 +42,21 @@ static PyObject *List_slice(List *self, PyObject *const *args, Py_ssize_t nargs)
     return read_span(args, nargs, self->count, &span.start, &span.stop) ? list_span(span) : NULL;
 }
 
+static PyObject *List_bytes_between(List *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    Py_ssize_t start, stop, size = 0;
+    Spot spot;
+    if (!read_span(args, nargs, self->count, &start, &stop))
+        return NULL;
+    spot = start < stop ? list_seek(self, start) : (Spot){0};
+    for (size_t steps = 0; start++ < stop;) {
+        size += list_next(&spot).size;
+        if (!pause_after(&steps))
+            return NULL;
+    }
+    return PyLong_FromSsize_t(size);
+}
+
 /* Append the offsets of an element in a span to `found`, until that has `most`. Return false on an exception. */
 static int find_in_span(const List *self, Element element, Span span, Py_ssize_t most, PyObject *found)
 {
@@ -255,6 +270,7 @@ static PyMethodDef LIST_METHODS[] = {
     METHOD("__reversed__", List_reversed, METH_NOARGS),
     METHOD("append", List_append, METH_O),
     METHOD("appendleft", List_appendleft, METH_O),
+    METHOD("bytes_between", List_bytes_between, METH_FASTCALL),
     METHOD("clear", List_clear, METH_NOARGS),
     METHOD("copy", List_copy, METH_NOARGS),
     METHOD("delete_at", List_delete_at, METH_O),

@@ -38,6 +38,10 @@ class ListValue(deque[bytes], Undoable):
         found.reverse()
         return found
 
+    def bytes_between(self, start: int, stop: int, /) -> int:
+        """Return the total length of the elements that :meth:`slice` would return."""
+        return sum(map(len, self if stop - start == len(self) else self.slice(start, stop)))
+
     def find(self, element: bytes, stop: int, most: int, /) -> list[int]:
         """Return the first ``most`` offsets of an element that are below ``stop``, at most ``len``. If ``most`` is
         negative, all offsets count from the tail.

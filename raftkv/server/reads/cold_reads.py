@@ -6,6 +6,9 @@ again in between. Later reads of the same client wait behind it; its writes wait
 
 A pipeline runs in slices of about :data:`SLICE_BYTES` of cold values, and memory is freed between them. A single
 command or a transaction is atomic, so it needs all its values in memory at once. So does a tracking client's pipeline.
+
+Which page of a collection a command needs shows only when it runs. A single command in a shared batch is therefore stopped
+at its first page, and runs again once that has arrived. It waits for any others on the event loop.
 """
 
 from __future__ import annotations
@@ -30,12 +33,14 @@ if TYPE_CHECKING:
     from raftkv.server.client_state import PendingRequest, SharedBatch
     from raftkv.server.reads.gates import Gates
     from raftkv.server.tier import Prefetcher, Records
+    from raftkv.store.pages import Pager
 
 SLICE_BYTES: Final = TURN_BYTES
 MAKE_ROOM_BYTES: Final = 256 * 1024
 """Room is made whenever reads have fetched this much, because a spill has a fixed cost of many reads. The tier's
 periodic step handles the remainder.
 """
+_PAGES_AT_ONCE: Final = 32
 
 Rerun: TypeAlias = Callable[[list["PendingRequest"], RaftKVError | None], None]
 """Runs requests that have already passed their gate, or fails them with the error."""
@@ -55,6 +60,7 @@ class _Wait:
         "is_due",
         "keys",
         "misses",
+        "pager",
         "parts",
         "records",
         "request",
@@ -71,6 +77,8 @@ class _Wait:
         """The later requests of the same client."""
         self.keys: ColdKeys | None = None
         """The keys to install, for a shared batch."""
+        self.pager: Pager | None = None
+        """Set if the records are pages."""
         self.is_due = False
         """Whether the next run continues with the current slice. A further run, after an expiry, starts afresh."""
         self.records: Records = {}
@@ -121,6 +129,28 @@ class ColdReads:
         wait.keys = keys
         self._fetch(wait, keys.stubs(), len(cold))
         return others
+
+    def has_values(self, batch: SharedBatch, start: int) -> bool:
+        """Return whether the rows from ``start`` on name no cold value."""
+        store, keys = self._prefetcher.store, ColdKeys(self._machine)
+        for row in batch.rows[start:] if store is not None and store.count > store.pager.stubs else ():
+            keys.add_commands(batch.database, row)
+            if keys.size:
+                return False
+        return True
+
+    def deferring_pager(self) -> Pager | None:
+        """Return the pager, if there are pages for which a row may be stopped and given to :meth:`hold_for_pages`."""
+        store = self._prefetcher.store
+        return store.pager if store is not None and store.pager.stubs and self._resumed is None else None
+
+    def hold_for_pages(self, batch: SharedBatch, stubs: list[ColdValue], rerun: Rerun) -> None:
+        """Take over rows that each need a page. They run again in groups, so that few records are held at once."""
+        for start in range(0, len(stubs), _PAGES_AT_ONCE):
+            rows = range(start, min(start + _PAGES_AT_ONCE, len(stubs)))
+            wait = _Wait(batch if len(rows) == len(stubs) else batch.select(rows), rerun)
+            wait.pager = stubs[0].store.pager
+            self._fetch(wait, [*dict.fromkeys(stubs[start : rows.stop])], len(rows))
 
     def follows(self, request: PendingRequest, rerun: Rerun) -> bool:
         """If an earlier request of the same client is waiting, queue ``request`` behind it and return True."""
@@ -247,9 +277,13 @@ class ColdReads:
         except Exception as failure:  # noqa: BLE001 -- the rows then fail one by one
             containment.handle("read", failure)
         try:
+            if wait.pager is not None:
+                wait.pager.fetched = wait.records
             wait.rerun([wait.request], error)
         finally:
             self._resumed = None
+            if wait.pager is not None:
+                wait.pager.fetched = {}
         for at, (request, rerun) in enumerate(followers):
             if (earlier := self._by_client.get(client)) is not None:
                 earlier.followers += followers[at:]

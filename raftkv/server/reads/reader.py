@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from random import Random
+from threading import get_ident
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-from raftkv.commands.registry import Context, ReadingNode
+from raftkv.commands.registry import TABLE, Context, ReadingNode
 from raftkv.errors import BusyError, InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.machine import StateMachine
@@ -28,8 +29,10 @@ from raftkv.server.reads.index_builder import IndexBuilder
 from raftkv.server.reads.long_reads import FIRST_RUN, NEVER_FORK, Finished, LongReads, Outcome, Suspended
 from raftkv.server.reads.pacing import ReplyPacer
 from raftkv.server.telemetry import containment
+from raftkv.store.pages import PageMiss, Pager
 
 if TYPE_CHECKING:
+    from raftkv.fast import ColdValue
     from raftkv.server.tier import Prefetcher
 
 UNSENT_BYTES_MAX: Final = 1024 * 1024
@@ -172,17 +175,20 @@ class Reader:
         for request in requests:
             if not (request.is_shared and isinstance(request, SharedBatch)):
                 separate.append(request)
-            elif request.database in self._dropped and any(client.deselected for client in request.clients):
+                continue
+            if request.database in self._dropped and any(client.deselected for client in request.clients):
                 separate += request.split()
-            elif (done := self._run_shared(context, request, is_hot=cold is None)) == len(request.rows):
-                finished.append(request)
-            elif cold is not None and (hot := cold.hold_rows(request, done, self._rerun(started, now_ms))) is not None:
+                continue
+            batch, done = self._run_shared(context, request, cold, started, now_ms)
+            if done == len(batch.rows):
+                finished += [batch] if done else []
+            elif cold is not None and (hot := cold.hold_rows(batch, done, self._rerun(started, now_ms))) is not None:
                 if done:
-                    finished.append(request.select(range(done)))
+                    finished.append(batch.select(range(done)))
                 if hot:
-                    requests.append(request.select(hot))  # this loop runs it next
+                    requests.append(batch.select(hot))  # this loop runs it next
             else:
-                rows = [*request.split()]
+                rows = [*batch.split()]
                 finished += rows[:done]
                 suspended, self._suspended = self._suspended, None
                 if suspended is not None:
@@ -360,25 +366,41 @@ class Reader:
         """Return the later reads of the clients of held ``requests``, each with the queue that it must join."""
         return {later: self._held[request] for request in requests for later in request.successors()}
 
-    def _run_shared(self, context: Context, batch: SharedBatch, *, is_hot: bool) -> int:
+    def _run_shared(
+        self, context: Context, batch: SharedBatch, cold: ColdReads | None, started: float, now_ms: int
+    ) -> tuple[SharedBatch, int]:
         """Execute the leading rows of a shared batch that need not wait or run again, and send their replies. Return the
-        number of these rows. Unless ``is_hot``, values may be on disk, and only the fast path is used.
+        batch without the rows that now wait for a page, and the number of finished rows.
         """
         try:
             replies, missed = context.keyspace.databases[batch.database].run_each(batch.rows, batch.proto, writes=False)
         except Exception as error:  # noqa: BLE001 -- running them one by one finds the one that fails
             containment.handle("read", error)
-            return 0
-        if is_hot and len(replies) < len(batch.rows):
-            missed += self._add_general_rows(context, batch, replies)
+            return batch, 0
+        if len(replies) < len(batch.rows) and (cold is None or cold.has_values(batch, len(replies))):
+            pages: dict[int, ColdValue] = {}
+            missed += self._add_general_rows(context, batch, replies, cold and cold.deferring_pager(), pages)
+            if cold is not None and pages:
+                cold.hold_for_pages(batch.select([*pages]), [*pages.values()], self._rerun(started, now_ms))
+                batch = batch.select([row for row in range(len(batch.rows)) if row not in pages])
         if done := len(replies):
             batch.complete(replies)
         self._account.misses += missed
         self._account.hits += (batch.count if done == len(batch.rows) else sum(batch.sizes[:done])) - missed
-        return done
+        return batch, done
 
-    def _add_general_rows(self, context: Context, batch: SharedBatch, replies: RowResults) -> int:
-        """Continue :meth:`_run_shared` where the fast path has stopped. Return the number of further nil replies."""
+    def _add_general_rows(
+        self,
+        context: Context,
+        batch: SharedBatch,
+        replies: RowResults,
+        pager: Pager | None,
+        pages: dict[int, ColdValue],
+    ) -> int:
+        """Continue :meth:`_run_shared` where the fast path has stopped. Return the number of further nil replies.
+
+        Given a ``pager``, a row that needs a page is entered in ``pages`` instead of getting a reply.
+        """
         machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
         size, missed, room = 0, 0, batch.max_reply_bytes
         is_paced = self._pacer is not None and self._pacer.is_needed
@@ -386,9 +408,11 @@ class Reader:
 
         def run() -> EncodedReplies:
             parsed = parse_short(raw, count)
+            if pager is not None and count == 1 and parsed and _has_one_key(parsed[0][0]):
+                pager.deferring_thread = get_ident()
             return machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
 
-        while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
+        while (row := len(replies) + len(pages)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
             context.user, context.opened_cursors = batch.socket_states[row].owner.client.user, ()
             raw, count = batch.rows[row], batch.sizes[row]
             if is_paced and (count > 1 or batch.socket_states[row].owner.client.is_relayed):
@@ -399,10 +423,17 @@ class Reader:
                 _discard_effects(context)
                 self._suspended = suspended.with_traceback(None)
                 break
+            except PageMiss as miss:
+                _discard_effects(context)
+                pages[row] = miss.stub
+                continue
             except Exception as error:  # noqa: BLE001 -- fails this row only
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
                 containment.handle("read", error)
                 result = encode_replies(parse_commands(raw), [InternalError()] * count, batch.proto, room)
+            finally:
+                if pager is not None:
+                    pager.deferring_thread = None
             if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
                 _discard_effects(context)
                 break
@@ -410,6 +441,11 @@ class Reader:
             size += result.size
             missed += result.misses
         return missed
+
+
+def _has_one_key(name: bytes) -> bool:
+    """Return whether a command can be stopped anywhere, unlike a script or a search, and is cheap to start again."""
+    return (command := TABLE.get(name.upper())) is not None and command.keys == (1, 1, 1)
 
 
 def _refusal(request: PendingRequest, outcome: Outcome) -> RaftKVError | None:

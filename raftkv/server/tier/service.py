@@ -150,7 +150,10 @@ class TierService:
             self._backlog, budget.is_disk_full = 0, False
         else:
             backlog = min(excess, self._backlog) if self._backlog is not None and budget.complete else excess
-            self._spill(min(excess + budget.min_eviction_bytes, excess - backlog + BATCH_BYTES, TURN_BYTES_MAX))
+            most = max(
+                TURN_BYTES_MAX, excess - budget.tier_limit // 2
+            )  # branches can copy faster than turns would spill
+            self._spill(min(excess + budget.min_eviction_bytes, excess - backlog + BATCH_BYTES, most))
             budget.refresh(int(1000 * self._monotonic()))
             excess = self._excess()
             # What a stall has left is no backlog, or each stall would raise the level at which memory is held.
@@ -161,10 +164,10 @@ class TierService:
 
     def _excess(self) -> int:
         """Return the bytes to spill. Once there are pages, large collections get at most half of the limit: a busy queue
-        replaces all its memory during one snapshot, whose fork keeps the old contents.
+        replaces all its memory during one snapshot, whose fork keeps the old contents. Branches rely on that too.
         """
         budget, store = self._budget, self.storage.store
-        if store is None or not store.pager.count:
+        if store is None or not (store.pager.count or self._machine.keyspace.sharing_databases):
             return budget.used - budget.tier_limit
         pageable = sum([usage.pageable_bytes for usage in budget.usages.values() if usage.database.may_page])
         return max(budget.used - budget.tier_limit, pageable - budget.tier_limit // 2)

@@ -118,6 +118,8 @@ class UndoableTables(TieredTables):
             self.ledger.forget(key)
             if type(value := self.stored(key)) is not ColdValue:
                 self.ledger.stored(key, value)
+                if self.is_copy:  # the value may be shared again, and then counts in an older database
+                    self.ledger.changed.add(key)
 
     def reindex_key(self, key: bytes) -> None:
         """Update the indexes of a restored key, without reporting a change."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from itertools import chain, filterfalse, pairwise
 from typing import Final
 
@@ -120,9 +120,13 @@ def _time_weighted(points: Items[Sample], before: Sample | None, after: Sample |
         tail.append(last := (stop, _interpolate(last, after, stop)))
     if first[0] == last[0]:
         return first[1]
+    areas = _areas(pairwise(head + points + tail)) if type(points) is list else _areas_in_batches(head, points, tail)
+    return _total(areas) / (last[0] - first[0])
 
-    def areas() -> Iterator[float]:
-        for (begin, left), (end, right) in pairwise(chain(head, points, tail)):
-            yield (left * 0.5 + right * 0.5) * (end - begin)
 
-    return _total(derived(points, areas)) / (last[0] - first[0])
+def _areas(segments: Iterable[tuple[Sample, Sample]]) -> list[float]:
+    return [(left * 0.5 + right * 0.5) * (end - begin) for (begin, left), (end, right) in segments]
+
+
+def _areas_in_batches(head: list[Sample], points: Items[Sample], tail: list[Sample]) -> Items[float]:
+    return converted(derived(points, lambda: pairwise(chain(head, points, tail))), _areas)

@@ -1,6 +1,6 @@
 """The samples of a time bucket, for aggregators that pass over them several times.
 
-A compaction rule cannot refuse a bucket, and that may be larger than memory. So a long one is read anew for each pass.
+The bucket of a compaction rule may be larger than the free memory. So a long one is read anew for each pass.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES, Sample, Samples
 
 T = TypeVar("T")
+U = TypeVar("U")
 T_co = TypeVar("T_co", covariant=True)
 
 HELD_SAMPLES_MAX: Final = 65_536
@@ -51,12 +52,12 @@ def derived(items: Items[Any], generate: Callable[[], Iterable[T]]) -> Items[T]:
     return _Generated(generate) if type(items) is _Generated else [*generate()]
 
 
-def converted(items: Items[T], convert: Callable[[Iterable[T]], list[T]]) -> Items[T]:
+def converted(items: Items[T], convert: Callable[[Iterable[T]], list[U]]) -> Items[U]:
     """Like :func:`derived`, but faster, given a function that converts each of any run of the items."""
     if not isinstance(items, _Generated):
         return convert(items)
 
-    def generate() -> Iterator[T]:
+    def generate() -> Iterator[U]:
         rest = iter(items)
         while batch := convert(islice(rest, CHUNK_SAMPLES)):
             yield from batch
@@ -65,20 +66,24 @@ def converted(items: Items[T], convert: Callable[[Iterable[T]], list[T]]) -> Ite
 
 
 def values_between(samples: Samples, first: int, last: int) -> Items[float]:
-    if len(samples) <= HELD_SAMPLES_MAX or (count := samples.count(first, last)) <= HELD_SAMPLES_MAX:
+    if last - first < HELD_SAMPLES_MAX or not samples.may_exceed(first, last, HELD_SAMPLES_MAX):
         return samples.between(first, last)[1]
-    return _Generated(
-        lambda: chain.from_iterable(chunk[1] for chunk in samples.walk(first, last, reverse=False)), count
-    )
+    return _generated(samples, first, last, lambda _, values: values, samples.count(first, last))
 
 
 def points_between(samples: Samples, first: int, last: int) -> Items[Sample]:
     """Return the samples in a range whose value is not NaN."""
-    if len(samples) <= HELD_SAMPLES_MAX or samples.count(first, last) <= HELD_SAMPLES_MAX:
-        return [*_points(*samples.between(first, last))]
-    return _Generated(lambda: chain.from_iterable(starmap(_points, samples.walk(first, last, reverse=False))))
+    if last - first < HELD_SAMPLES_MAX or not samples.may_exceed(first, last, HELD_SAMPLES_MAX):
+        return _points(*samples.between(first, last))
+    return _generated(samples, first, last, _points)
 
 
-def _points(times: Iterable[int], values: Iterable[float]) -> Iterable[Sample]:
+def _generated(
+    samples: Samples, first: int, last: int, convert: Callable[..., Iterable[T]], length: int | None = None
+) -> Items[T]:
+    return _Generated(lambda: chain.from_iterable(starmap(convert, samples.walk(first, last, reverse=False))), length)
+
+
+def _points(times: Iterable[int], values: Iterable[float]) -> list[Sample]:
     points = zip(times, values, strict=True)
-    return [point for point in points if not math.isnan(point[1])] if math.isnan(sum(values)) else points
+    return [point for point in points if not math.isnan(point[1])] if math.isnan(sum(values)) else [*points]

@@ -10,7 +10,7 @@ deleting, overwriting, evicting or expiring either key ends it without a visit t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -75,8 +75,11 @@ class Compactor:
         series.rules, series.tail = tuple(kept), None
 
     # ------------------------------------------------------------ buckets
-    def open_bucket(self, key: bytes, series: TimeSeries) -> Sample | None:
-        """Return the sample that the open bucket of its source would add to ``series``, for the LATEST option."""
+    def open_bucket(self, key: bytes, series: TimeSeries, spend: Callable[[int], None]) -> Sample | None:
+        """Return the sample that the open bucket of its source would add to ``series``, for the LATEST option.
+
+        ``spend`` gets the number of samples before they are read.
+        """
         found = self.source(key, series)
         if found is None or (newest := found[0].samples.newest()) is None:
             return None
@@ -84,8 +87,23 @@ class Compactor:
         start, last = rule.bucket(newest[0]), series.samples.newest()
         if last is not None and last[0] >= max(start, 0):
             return None
-        value = self._aggregate(source, rule, start)
+        spend(_examined(source, rule, start))
+        value = _aggregate(source, rule, start)
         return None if value is None else (max(start, 0), value)
+
+    def closed_buckets(self, key: bytes, series: TimeSeries, first: int, last: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the buckets to compute if the samples from ``first`` to ``last`` change, which they have not yet. Each
+        is given as the number of its rule, and its first and last timestamps.
+        """
+        if (newest := series.samples.newest()) is None:
+            return
+        for number, rule in enumerate(series.rules):
+            changed = [newest[0]] if first > newest[0] else [first, last]
+            if rule.aggregator == "twa" and first <= newest[0]:
+                changed += _neighbours(series, first, last)
+            for start in sorted(set(map(rule.bucket, changed))):
+                if start < rule.bucket(max(first, newest[0])) and self.destination(key, rule) is not None:
+                    yield number, start, start + rule.duration - 1
 
     def after_insert(self, key: bytes, series: TimeSeries, closed: list[int], inserted: list[int]) -> None:
         """Update the destinations. ``closed`` holds each timestamp that was the newest before an append, and
@@ -131,7 +149,8 @@ class Compactor:
             timestamp = max(start, 0)
             if timestamp < destination.oldest_visible:
                 continue
-            if (value := self._aggregate(series, rule, start)) is not None:
+            self.examined += _examined(series, rule, start)
+            if (value := _aggregate(series, rule, start)) is not None:
                 destination.samples.put(timestamp, value)
             else:
                 destination.trim()
@@ -140,12 +159,16 @@ class Compactor:
             destination.finish_write()
         self._db.touch(rule.destination)
 
-    def _aggregate(self, series: TimeSeries, rule: Rule, start: int) -> float | None:
-        stop = start + rule.duration
-        self.examined += 1 + series.samples.count(start, stop - 1)
-        if rule.partial is not None and rule.bucket(rule.partial.until) == start:
-            return rule.partial.aggregate(rule.aggregator, series.samples, stop)
-        return aggregate(rule.aggregator, series.samples, max(start, 0), stop, stop - 1)
+
+def _examined(series: TimeSeries, rule: Rule, start: int) -> int:
+    return 1 + series.samples.count(start, start + rule.duration - 1)
+
+
+def _aggregate(series: TimeSeries, rule: Rule, start: int) -> float | None:
+    stop = start + rule.duration
+    if rule.partial is not None and rule.bucket(rule.partial.until) == start:
+        return rule.partial.aggregate(rule.aggregator, series.samples, stop)
+    return aggregate(rule.aggregator, series.samples, max(start, 0), stop, stop - 1)
 
 
 def _keep_partial_buckets(series: TimeSeries, keep: Callable[[Rule, int], bool]) -> None:

@@ -97,6 +97,11 @@ class Samples(Journaled):
         """Return the number of samples in a range."""
         return sum(stop - start for _, start, stop in self._spans(first, last))
 
+    def may_exceed(self, first: int, last: int, count: int) -> bool:
+        """Return False if a range has at most about ``count`` samples. This is quicker than counting them."""
+        chunks = bisect_right(self._starts, last) - bisect_right(self._starts, first)
+        return chunks * (PAGE_BYTES // SAMPLE_BYTES * 2 if self.paged_length else CHUNK_SAMPLES) > count
+
     def between(self, first: int, last: int) -> Columns:
         """Return a copy of the samples in a range."""
         times, values = array("q"), array("d")
@@ -263,12 +268,20 @@ class Samples(Journaled):
         half = len(times) // 2
         cuts = [slice(half), slice(half, None)] if half * times.itemsize > pager.page_bytes else [slice(None)]
         self._replace(number, number + 1, [_paged(pager, (times[cut], values[cut])) for cut in cuts])
-        self.paged_length += start == stop
         self._sealed += start == stop
 
     def _replace(self, start: int, stop: int, chunks: list[tuple[Any, Any]]) -> None:
+        """Replace chunks, and count their samples as paged or not. A MemoryError changes nothing."""
         self._unshare_lists()
-        self.chunks[start:stop], self._starts[start:stop] = chunks, [times[0] for times, _ in chunks]
+        starts, length = (
+            self._starts,
+            self.paged_length + _paged_length(chunks) - _paged_length(self.chunks[start:stop]),
+        )
+        if (new := [times[0] for times, _ in chunks]) != starts[start:stop]:
+            starts = starts.copy()
+            starts[start:stop] = new
+        self.chunks[start:stop] = chunks
+        self._starts, self.paged_length = starts, length
 
     def fixed_bytes(self) -> int:
         is_full = self.paged_length >= _PAGED_SAMPLES_MAX
@@ -287,17 +300,19 @@ class Samples(Journaled):
                 if freed >= wanted:
                     break
         self._replace(start, stop, paged)
-        self.paged_length += freed // SAMPLE_BYTES
         return freed
 
     def page_in(self) -> None:
         times, values = self.chunks[number := self._paged_chunks() - 1]
         self._replace(number, number + 1, [(times[:], values[:])])
-        self.paged_length -= len(times)
 
 
 def _paged(pager: Pager, columns: Columns) -> tuple[Any, Any]:
     return PagedColumn(pager, columns[0]), PagedColumn(pager, columns[1])
+
+
+def _paged_length(chunks: list[tuple[Any, Any]]) -> int:
+    return sum([len(times) for times, _ in chunks if type(times) is PagedColumn])
 
 
 def _measure(chunks: list[Columns]) -> int:

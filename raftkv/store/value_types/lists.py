@@ -10,7 +10,7 @@ from typing import ClassVar, Final, TypeAlias
 from xxhash import xxh3_128
 
 from raftkv.fast import ListValue, pack_parts, unpack_parts
-from raftkv.store.paged_list import PagedList, bytes_between
+from raftkv.store.paged_list import PagedList
 from raftkv.store.pages import PagerIfFull
 from raftkv.store.pieces import Joining
 from raftkv.store.rdb.encodings import listpack, ziplist
@@ -97,7 +97,7 @@ class ListType(ContainerType[_List]):
         return value if value.paged_bytes else value.tail
 
     def element_bytes(self, value: _List, /) -> int:
-        return _ELEMENT_BYTES * len(value) + bytes_between(value, 0, len(value))
+        return _ELEMENT_BYTES * len(value) + value.bytes_between(0, len(value))
 
     def objects(self, value: _List, count: int, /) -> Iterable[bytes]:
         return islice(value, count)

@@ -85,6 +85,8 @@ def test_searches_in_lists(seeds):
         value, model = twins("ListValue", rng.choices(words, (1, 5, 200, 5), k=size))
         for given in product([*words, b"b"], (size, rng.randint(0, size)), (0, 1, -1, 9, -9, size, -size)):
             call_both(value, model, "find", *given)
+        for span in (0, 0), (0, size), sorted(rng.choices(range(size + 1), k=2)):
+            call_both(value, model, "bytes_between", *span)
 
 
 @SEEDS

@@ -357,3 +357,56 @@ def test_large_fetches_take_turns(world, monkeypatch):
     assert len(world.jobs) == 1
     world.finish_jobs()
     assert [request.got for request in requests] == [[[value_of(key)]] for key in (b"a", b"b", b"c")]
+
+
+# ------------------------------------------------------------------ pages
+@pytest.fixture
+def paged(world):
+    """The list ``k`` has 100 pages of one element."""
+    world.write([b"RPUSH", b"k", *[value_of(b"%d" % at) for at in range(100)]])
+    world.store.pager.page_bytes = BYTES
+    while world.db.page_out(world.store, b"k", 1 << 20):
+        world.store.pager.flush()
+    return world
+
+
+def read_rows(world, lines):
+    clients = [Connection() for _ in lines]
+    world.read_shared(*zip(clients, [line.encode().split() for line in lines], strict=True))
+    world.read()
+    return clients
+
+
+def test_rows_wait_for_their_pages_while_the_others_are_answered(paged):
+    lines = ["LLEN k", "LINDEX k 7", "GET hot", "GET a", "LRANGE k 7 8", *[f"LINDEX k {at}" for at in range(20, 90)]]
+    clients = read_rows(paged, lines)
+    assert [client.got for client in clients] == [[b":100\r\n"], [], [b"$1\r\n1\r\n"]] + [[]] * 72
+    assert paged.store.reads == 0
+    paged.finish_jobs()
+    expected = [value_of(b"7"), b"1", value_of(b"a"), [value_of(b"7"), value_of(b"8")]]
+    expected += [value_of(b"%d" % at) for at in range(20, 90)]
+    assert [client.got for client in clients[1:]] == [[encode(reply, 2)] for reply in expected]
+    assert (paged.store.reads, paged.prefetcher.hits, paged.prefetcher.misses) == (73, 2, 73)
+    assert sum(count for count, _ in paged.counted) == len(lines)
+    assert (paged.store.pager.deferring_thread, paged.store.pager.fetched) == (None, {})
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"), [("LSET k 7 new", b"new"), ("DEL k", None), ("LPOP k", value_of(b"8"))]
+)
+def test_a_row_that_has_waited_for_a_page_sees_the_writes_since(paged, change, expected):
+    (client,) = read_rows(paged, ["LINDEX k 7"])
+    paged.write(change.encode().split())
+    paged.store.collect(100)
+    paged.finish_jobs()
+    assert client.got == [encode(expected, 2)]
+
+
+def test_a_damaged_page_is_never_returned(paged, monkeypatch):
+    failures = []
+    monkeypatch.setattr(containment, "handle", lambda _, error: failures.append(error))
+    paged.store.engine.records = {number: record[:-1] + b"!" for number, record in paged.store.engine.records.items()}
+    (client,) = read_rows(paged, ["LINDEX k 7"])
+    paged.finish_jobs()
+    assert [reply[:1] for reply in client.got] == [b"-"]
+    assert len(failures) == 1

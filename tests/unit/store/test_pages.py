@@ -15,7 +15,7 @@ from chaos.fuzz.replicated import _reload
 from chaos.fuzz.spilling import EagerTier
 from chaos.tier import MemoryEngine
 from raftkv.access.scripts import as_unrestricted
-from raftkv.errors import ColdReadError
+from raftkv.errors import ColdReadError, CommandError, LimitError
 from raftkv.machine import memory
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
@@ -28,12 +28,14 @@ from raftkv.store.jobs import JobLimits
 from raftkv.store.loader import IncrementalLoader
 from raftkv.store.parts import little_endian
 from raftkv.store.spilling import Spiller
+from raftkv.store.stream import Stream, id_text
 from raftkv.store.timeseries import bucket_values
 from raftkv.store.timeseries.aggregation import AGGREGATORS, aggregate
 from raftkv.store.timeseries.samples import Samples
 from raftkv.store.usage import KeyspaceUsage
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import LATEST
+from raftkv.work import SERIES_SAMPLES
 from tests.repetition import scaled, soak_after
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.hooks.hook_node import library
@@ -384,3 +386,227 @@ def test_a_command_reads_only_its_own_pages_and_never_answers_from_a_damaged_one
     store.engine.records = {number: record[:-1] + b"!" for number, record in store.engine.records.items()}
     with pytest.raises(ColdReadError):
         node.send([call])
+
+
+# ------------------------------------------------------------------ a lack of memory
+def movable_values(kind, pager):
+    """Yield values with a call that moves one page, at each place where that can happen."""
+    node = Node()
+    fills = [f"RPUSH k {at:0300}" for at in range(12)] if kind == "list" else map(FILLS[kind], range(3))
+    node.send(["TS.CREATE k"] * (kind == "series") + [*fills])
+    pager.page_bytes = 700 if kind == "list" else 9000
+    value = value_type_of(node.value()).pageable(node.value())
+    yield value, "page_out", (pager, 1)
+    while value.page_out(pager, MIB):
+        pass
+    yield value, "page_in", ()
+    if kind == "list":
+        value.extendleft(value.slice(0, 9))
+        yield value, "page_out", (pager, 1)
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_failed_allocation_while_pages_move_changes_no_element(kind, allocation_hooks):
+    store, failures = ColdStore(MemoryEngine()), 0
+    for value, name, args in movable_values(kind, store.pager):
+        value_type = value_type_of(value)
+        packed = value_type.pack(value)
+        for allowed in range(200):
+            move = getattr(copy := value_type.clone(value), name)
+            allocation_hooks.set_nomemory(allowed, allowed + 1)
+            try:
+                move(*args)
+            except (MemoryError, SystemError):  # CPython reports some failures as the latter
+                failures += 1
+            finally:
+                allocation_hooks.remove_mem_hooks()
+            assert (len(copy), value_type.pack(copy)) == (len(value), packed), (name, allowed)
+            for _ in range(9):
+                if copy.paged_bytes:
+                    copy.page_in()
+            assert (copy.paged_bytes, copy.paged_length, value_type.pack(copy)) == (0, 0, packed), (name, allowed)
+    assert failures > 20
+
+
+# ------------------------------------------------------------------ bounded work
+def with_limits(node, scan_bytes, request_bytes=4 * MIB):
+    node.apply(memory.jobs_group(JobLimits(False, (), 1 << 30, scan_bytes, request_bytes)))
+    return node
+
+
+def twins(kind, setup):
+    """Return a node with pages, its store, and a node without. Their commands may examine 2 MB."""
+    (node, store), plain = filled(kind), Node()
+    node.send(setup)
+    plain.machine.load(node.machine.dump())
+    return with_limits(node, 2_000_000), store, with_limits(plain, 2_000_000)
+
+
+RULE = ["TS.CREATE d", "TS.CREATERULE k d AGGREGATION twa 500000", "TS.ALTER k DUPLICATE_POLICY LAST"]
+GROUP = ["XGROUP CREATE k g 0", *["XREADGROUP GROUP g a COUNT 20 STREAMS k >"] * 25]
+
+
+@pytest.mark.parametrize(
+    ("kind", "setup", "refused", "allowed"),
+    [
+        (
+            "list",
+            [f"RPUSH k {word}" for word in "xxyz"],
+            "LREM k 0 x; LREM k 1 x; LREM k -3 x; LPOS k x; LPOS k x RANK -1 COUNT 0; LINSERT k BEFORE x y",
+            "LPOS k x MAXLEN 99; LPOS k x RANK -2; LPOS k w RANK -1 MAXLEN 99; LREM k -2 x",
+        ),
+        (
+            "stream",
+            GROUP,
+            "XTRIM k MAXLEN 9 DELREF; XTRIM k MINID ~ 400 DELREF; XTRIM k MAXLEN 590 ACKED; XADD k DELREF MAXLEN 9 * f v",
+            "XTRIM k MINID 50 ACKED; XTRIM k MAXLEN ~ 9 LIMIT 50 DELREF; XADD k DELREF MINID 99 * f v; XTRIM k MAXLEN 9",
+        ),
+        (
+            "series",
+            RULE,
+            "TS.ADD k 7 1; TS.DEL k 7 9; TS.ADD k 500000 1; TS.ADD k 1000000 1; TS.INCRBY k 1 TIMESTAMP 1000000",
+            "TS.ADD k 600000 1; TS.ADD k 999999 1; TS.DEL k 600000 600009; TS.DEL k 0 400000; TS.ADD k 7 1",
+        ),
+    ],
+    ids=["list", "stream", "series"],
+)
+def test_a_command_that_would_examine_too_much_is_refused_wherever_the_elements_are(kind, setup, refused, allowed):
+    node, store, plain = twins(kind, setup)
+    before = digest_of(node.machine.keyspace)
+    for call in refused.split(";"):
+        reads = store.reads
+        for one in (node, plain):
+            assert "one command may examine 1953 KiB" in str(one.send([call])[0]), call
+        assert store.reads - reads < 70
+    assert digest_of(node.machine.keyspace) == before
+    for call in allowed.split(";"):
+        assert not isinstance((replies := node.send([call]))[0], CommandError), call
+        assert plain.send([call])[0] == replies[0] or "*" in call
+    assert not isinstance(with_limits(plain, 0).send([refused.partition(";")[0]])[0], CommandError)
+
+
+def test_the_limit_of_a_search_is_exact_and_a_script_pays_for_it():
+    node, _, plain = twins("list", ["LLEN k"])
+    for one in (node, plain):
+        assert one.send([[b"LPOS", b"k", (b"%d" % 99).zfill(WIDTH)], "LPOS k x RANK -1 MAXLEN 100"]) == [99, None]
+        assert isinstance(one.send([[b"LPOS", b"k", (b"%d" % 100).zfill(WIDTH)]])[0], LimitError)
+    loop = b"for i = 1, 5000 do redis.call('LPOS', 'k', 'x', 'MAXLEN', 100) end"
+    assert "steps" in str(plain.send([[b"EVAL", loop, b"1", b"k"]])[0])
+
+
+def test_the_samples_of_one_command_share_the_limit_on_buckets():
+    node, _, plain = twins("series", [*RULE[::2], "TS.CREATERULE k d AGGREGATION sum 50000"])
+    for one in (node, plain):
+        (replies,) = one.send(["TS.MADD k 1 1 k 50001 1 k 2 1 k 100001 1 k 3 1 k 749000 1"])
+        assert [type(reply) for reply in replies] == [int, int, int, LimitError, int, int]
+    assert value_digest(node.value(b"d")) == value_digest(plain.value(b"d"))
+
+
+def test_latest_is_refused_before_its_bucket_is_read(monkeypatch):
+    node, store, _ = twins("series", RULE)
+    monkeypatch.setattr(SERIES_SAMPLES, "units", 1000)
+    reads = store.reads
+    assert isinstance(node.send(["TS.GET d LATEST"])[0], LimitError)
+    assert store.reads - reads <= 1
+
+
+@pytest.mark.parametrize(
+    ("read", "start"),
+    [("XREAD COUNT 1", "0"), ("XREAD", "0"), ("XREADGROUP GROUP new a COUNT 1", ">"), ("XREADGROUP GROUP old a", "0")],
+)
+def test_the_first_entries_of_many_streams_must_fit_together(read, start):
+    node, keys = Node(None, 4 * MIB), "abcdefghijklmnopqrst"
+    for key in keys:
+        node.send([[b"XADD", key.encode(), b"*", b"f", bytes(100_000)], f"XGROUP CREATE {key} new 0"])
+        node.send([f"XGROUP CREATE {key} old 0", f"XREADGROUP GROUP old a STREAMS {key} >"])
+    before = digest_of(node.machine.keyspace)
+    assert node.send([f"{read} STREAMS {' '.join(keys)}" + f" {start}" * 20])[0].code == "OOM"
+    assert digest_of(node.machine.keyspace) == before
+    assert len(node.send([f"{read} STREAMS {' '.join(keys[:10])}" + f" {start}" * 10])[0]) == 10
+
+
+# ------------------------------------------------------------------ branches
+EDITS = {"list": "LPOP k", "stream": "XTRIM k MAXLEN 599", "series": "TS.DEL k 0 0"}
+
+
+def with_branches(node, count=1):
+    """Leave 4 MiB for copies."""
+    node.send([f"BRANCH.CREATE b{number} DB {number}" for number in range(1, count + 1)])
+    node.apply(memory.ceiling_group(0, node.machine.runner.growth.grown))
+    return node
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_branch_does_not_pay_for_the_pages_that_it_shares(kind):
+    node, _, plain = twins(kind, ["EXISTS k"])
+    for one in (node, plain):
+        with_branches(one, 2)
+        assert "OOM" in str(one.send([EDITS[kind], "SELECT 2", EDITS[kind]], TXN, 1))
+        for database in (0, 1, 2):  # the parent has no reservation
+            assert not isinstance(one.send([EDITS[kind]], database=database)[0], CommandError)
+    assert digest_of(node.machine.keyspace) == digest_of(plain.machine.keyspace)
+
+
+def test_the_tier_makes_room_between_the_copies_of_one_entry():
+    node = Node(FixedTier(ColdStore(MemoryEngine()), 3 * MIB), 24 * MIB)
+    node.run_fast([f"RPUSH k {'x' * 200}"] * 12_000)
+    with_branches(node, 12)
+    edits = [call for number in range(1, 13) for call in (f"SELECT {number}", "LPOP k")]
+    replies, peak = with_peak(lambda: node.send(edits))
+    assert replies[1::2] == [b"x" * 200] * 12
+    assert peak < 8 * MIB + sum(map(len, node.machine.tier.store.engine.records.values()))
+
+
+@pytest.mark.parametrize(
+    "fill", [[b"SET", b"k", bytes(MIB)], [b"RPUSH", b"k", *[bytes(KIB)] * KIB]], ids=["string", "list"]
+)
+def test_a_shared_value_counts_once_after_a_rollback_in_the_branch(fill):
+    node, usage = Node(), KeyspaceUsage(Random(0))
+    node.send([fill, f"BRANCH.CREATE b DB {BRANCH}"])
+    usage.refresh(node.machine.keyspace.databases, 1, spills=True, pages=True)
+    node.send(["DEL k", LIMIT], TXN, BRANCH)
+    usage.refresh(node.machine.keyspace.databases, 2, spills=True, pages=True)
+    assert MIB < usage.used < 1.5 * MIB
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_what_only_a_base_holds_is_paged_in_short_steps(kind):
+    node, store, usage = Node(), ColdStore(MemoryEngine()), KeyspaceUsage(Random(0))
+    node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(COUNT))])
+    node.machine.keyspace.databases[0].page_out(store, b"k", 1)
+    value, usage.pager, steps = node.value(), store.pager, []
+    node.send([f"BRANCH.CREATE b DB {BRANCH}", "DEL k"])
+    assert node.send(["DEL k"], database=BRANCH) == [1]
+    for second in range(1, 50):
+        before = value.paged_bytes
+        usage.refresh(node.machine.keyspace.databases, 1000 * second, spills=True, pages=True)
+        steps.append(value.paged_bytes - before)
+    assert max(steps) < 5 * MIB < 0.95 * COUNT * WIDTH < value.paged_bytes
+    assert usage.used < MIB
+
+
+# ------------------------------------------------------------------ the gap at the front of a stream
+@pytest.mark.parametrize("page_bytes", [0, 12_000])
+def test_trimming_a_stream_rarely_shifts_its_blocks_and_no_reply_reveals_that(page_bytes):
+    rng, tier, gaps = Random(page_bytes), EagerTier(page_bytes=page_bytes or 1), set()
+    node, reloaded, add = Node(), Node(), f"XADD k MAXLEN ~ 400 * f {'v' * 1500}"
+    for one in (node, reloaded):
+        one.send([add] * 400 + ["XGROUP CREATE k g 0"])
+    for step in range(60):
+        calls = [add] * rng.randrange(9) + [f"XTRIM k MAXLEN {400 - step % 9} {rng.choice(('', 'DELREF', 'ACKED'))}"]
+        for one in (node, reloaded):
+            one.run_fast(calls[: len(calls) - step % 2])
+        gaps.add(len(node.value().blocks) - node.value().block_count)
+        if page_bytes and step % 7 == 0:
+            node.machine.keyspace.databases[0].page_out(tier.store, b"k", MIB)
+        reloaded.machine.keyspace.databases[0].set(b"k", Stream.unpack(node.value().pack()))
+        calls = ["XINFO STREAM k", "XRANGE k - + COUNT 3", "XREVRANGE k + - COUNT 999", "MEMORY USAGE k", "COPY k c"]
+        calls += [
+            "XREADGROUP GROUP g a COUNT 9 NOACK STREAMS k >",
+            f"XDEL k {id_text(node.value().first_entry_id).decode()}",
+        ]
+        for kind, sent in [(PLAIN, calls), (TXN, ["XADD k * f v", add, add, add, LIMIT])][: 1 + (step % 20 == 19)]:
+            assert encode(node.send(sent, kind), 3) == encode(reloaded.send(sent, kind), 3), step
+        assert value_digest(node.value()) == value_digest(reloaded.value()), step
+    assert len(gaps) > 10
+    assert max(gaps) <= 30
