@@ -1,4 +1,4 @@
-"""Measures one list, stream or time series that is 16 times ``maxmemory``, on a node with the documented RAM."""
+"""Measures one collection of each type that is 16 times ``maxmemory``, on a node with the documented RAM."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from hashlib import shake_128
 from random import Random
 from typing import Final
 
@@ -43,11 +44,17 @@ class Kind:
     read: Callable[[int], str]
     ends: Callable[[int], list[str]] | None = None
     """The commands that add at one end and remove at the other, given the length."""
+    reply: str = "$1"
+    """How the reply of a read begins."""
 
 
 def _samples(at: int) -> _Command:
     times = range(at * SAMPLES, (at + 1) * SAMPLES)
     return "TS.LOADCHUNK", "k", array("q", times).tobytes(), array("d", array("i", os.urandom(4 * SAMPLES))).tobytes()
+
+
+def _name(at: int, size: int = ELEMENT_BYTES) -> str:
+    return shake_128(b"%d" % at).hexdigest(size // 2)
 
 
 KINDS: Final = {
@@ -60,8 +67,16 @@ KINDS: Final = {
         lambda at: ("XADD", "k", f"{at}-1", "f", os.urandom(ELEMENT_BYTES)),
         lambda at: f"XRANGE k {at} + COUNT 1",
         lambda length: [f"XADD k MAXLEN ~ {length} * f {_ELEMENT}"],
+        "*1",
     ),
     "series": Kind(_samples, lambda at: f"TS.RANGE k {at * SAMPLES} {at * SAMPLES}"),
+    "hash": Kind(
+        lambda at: ("HSET", "k", _name(at, 32), os.urandom(ELEMENT_BYTES)), lambda at: f"HGET k {_name(at, 32)}"
+    ),
+    "set": Kind(lambda at: ("SADD", "k", _name(at)), lambda at: f"SISMEMBER k {_name(at)}", reply=":1"),
+    "sorted set": Kind(
+        lambda at: ("ZADD", "k", int(_name(at, 8), 16), _name(at)), lambda at: f"ZSCORE k {_name(at)}", reply="$"
+    ),
 }
 
 
@@ -88,10 +103,11 @@ class LargeCollections(Tiering):
                     raise BenchError(f"{system.name} refused element {first}: {errors[0]}")
         system.wait_quiet()
 
-    def _load(self, system: LoadedSystem, lines: list[str], pipeline: int = 1) -> Callable[[float], Sample]:
+    def _load(
+        self, system: LoadedSystem, lines: list[str], expect: str, pipeline: int = 1
+    ) -> Callable[[float], Sample]:
         path = self.run.directory / "requests"
         path.write_text("".join(line + "\n" for line in lines))
-        expect = "*1" if lines[0].startswith("XRANGE") else "$1"  # an entry, an element or an ID
         load = partial(
             tools.resp, system.port, "set", keys=1, clients=CLIENTS, pipeline=pipeline, lines=path, expect=expect
         )
@@ -126,7 +142,6 @@ class LargeCollections(Tiering):
 
     def rates(self) -> None:
         """Compare reads of random elements with Kvrocks, and the ends with a node that holds all in memory."""
-        assert self.kind.ends is not None
         tools.install_extra_peer(Kvrocks.name)
         tiered, kvrocks = Nodes(self.run.directory, 1, self.maxmemory), Kvrocks(self.run.directory, self.maxmemory)
         with ExitStack() as stack:
@@ -135,10 +150,16 @@ class LargeCollections(Tiering):
                     stack.enter_context(system)
                 self._fill(system)
             reads = [*map(self.kind.read, Random(0).choices(range(self.length), k=READ_LINES))]  # noqa: S311 -- a workload
-            self._compare_rates("cold reads", {system.name: self._load(system, reads) for system in (tiered, kvrocks)})
+            self._compare_rates(
+                "cold reads", {system.name: self._load(system, reads, self.kind.reply) for system in (tiered, kvrocks)}
+            )
+            if self.kind.ends is None:
+                return
             self._fill(resident := stack.enter_context(Nodes(self.run.directory, 1)))
             for pipeline in (1, 16):
-                loads = [self._load(system, self.kind.ends(self.length), pipeline) for system in (tiered, resident)]
+                loads = [
+                    self._load(system, self.kind.ends(self.length), "$1", pipeline) for system in (tiered, resident)
+                ]
                 self._compare_rates(
                     f"ends at {CLIENTS}x{pipeline}", dict(zip(("tiered", "resident"), loads, strict=True))
                 )
@@ -146,8 +167,8 @@ class LargeCollections(Tiering):
 
 def measure(run: Run) -> None:
     """Run all measurements, or those that ``--workloads`` selects by the words ``cycle`` and ``rates`` or a type."""
-    for name, kind in KINDS.items():
+    for name in KINDS:
         if run.extent.includes(f"{name} life cycle"):
             run.attempt(f"large collections, {name}", LargeCollections(run, name).life_cycle)
-        if kind.ends is not None and run.extent.includes(f"{name} rates"):
+        if name != "series" and run.extent.includes(f"{name} rates"):  # Kvrocks lacks TS.LOADCHUNK
             run.attempt(f"large collections, rates of a {name}", LargeCollections(run, name).rates)

@@ -17,6 +17,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import format_float, parse_float, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import ZSET, emits, multi_pop_events
 from raftkv.commands.hash_scan import SMALL_MAX, alternated, scan_cost, scan_page
+from raftkv.commands.held_values import scan_budget
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.paged_reads import require_each, require_span, require_strings
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
@@ -337,7 +338,7 @@ def zcount(ctx: Context, argv: Argv) -> Reply:
 def zlexcount(ctx: Context, argv: Argv) -> Reply:
     wanted = parse_lex_range(argv[2], argv[3])
     zset = zset_at(ctx, argv[1])
-    start, stop = (0, 0) if zset is None else span_of_members(zset, wanted)
+    start, stop = (0, 0) if zset is None else span_of_members(zset, wanted, scan_budget(ctx))
     return stop - start
 
 

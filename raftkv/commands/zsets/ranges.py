@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
-from raftkv.commands.held_values import may_be_paged
+from raftkv.commands.held_values import may_be_paged, scan_budget
 from raftkv.commands.paged_reads import require_span
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
@@ -100,11 +100,11 @@ class Query:
         """
         reverse = bool(self.reverse)
         if isinstance(bounds, RankRange):
-            start, stop = span_of(zset, bounds, reverse=reverse)
+            start, stop = span_of(ctx, zset, bounds, reverse=reverse)
         else:
             skip = self.offset if 0 <= self.offset < len(zset) else len(zset)
             if isinstance(bounds, LexRange):
-                start, stop = span_of_members(zset, bounds, reverse=reverse, skip=skip)
+                start, stop = span_of_members(zset, bounds, scan_budget(ctx), reverse=reverse, skip=skip)
             else:
                 start, stop = span_of_scores(zset, bounds)
                 if skip:
@@ -119,12 +119,12 @@ class Query:
         return found
 
 
-def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, int]:
+def span_of(ctx: Context, zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, int]:
     """Convert ``bounds`` to a span of ascending ranks. With ``reverse``, rank bounds count from the highest score."""
     if isinstance(bounds, ScoreRange):
         return span_of_scores(zset, bounds)
     if isinstance(bounds, LexRange):
-        return span_of_members(zset, bounds, reverse=reverse)
+        return span_of_members(zset, bounds, scan_budget(ctx), reverse=reverse)
     size = len(zset)
     first = max(bounds.first + size, 0) if bounds.first < 0 else bounds.first
     last = min(bounds.last + size if bounds.last < 0 else bounds.last, size - 1)
@@ -253,7 +253,7 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     zset = zset_at(ctx, key)
     if zset is None:
         return 0
-    start, stop = span_of(zset, bounds)
+    start, stop = span_of(ctx, zset, bounds)
     if (removed := stop - start) <= 0:
         return 0
     if may_be_paged(ctx):  # which bounds the pages that are changed

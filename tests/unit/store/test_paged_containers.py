@@ -15,6 +15,7 @@ from chaos.fuzz.spilling import EagerTier
 from chaos.tier import MemoryEngine
 from raftkv.errors import ColdReadError
 from raftkv.fast import HashValue, IndexedSet, ZSet
+from raftkv.machine import memory
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.tier import FixedTier
@@ -23,6 +24,7 @@ from raftkv.server.tier.loading import load_back
 from raftkv.store import paged_rows, paged_table
 from raftkv.store.cold import ColdStore, paged_bytes, value_digest
 from raftkv.store.digest import digest_of
+from raftkv.store.jobs import JobLimits
 from raftkv.store.paged_rows import PagedRows
 from raftkv.store.value_types import tables
 from raftkv.store.value_types.registry import value_type_of
@@ -276,6 +278,14 @@ def test_a_transaction_holds_none_of_the_elements_that_it_passes_or_removes(kind
     _, peak = with_peak(lambda: node.send([call, LIMIT], TXN))
     assert peak < 5 * MIB
     assert value_digest(node.value()) == before
+
+
+def test_a_lexicographic_range_of_unequal_scores_examines_a_limited_size():
+    node, _ = filled("zset")
+    node.apply(memory.jobs_group(JobLimits(False, (), 1 << 30, 4 * MIB, 4 * MIB)))
+    replies = node.send(["ZLEXCOUNT k - +", "ZREMRANGEBYLEX k - +", "ZRANGEBYLEX k - + LIMIT 0 1"])
+    assert all("equal scores" in str(reply) for reply in replies)
+    assert node.send(["ZLEXCOUNT k - [1", "ZCARD k"]) == [1, COUNT]
 
 
 def test_a_range_of_too_many_members_is_not_removed_at_once():
