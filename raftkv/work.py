@@ -97,8 +97,8 @@ SCAN: Final = Limit(
     0,  # see ScanBudget
     100,
     "with tiering, one command may examine {units} KiB of a collection, and this one needs more; nothing was changed. "
-    "Raise maxmemory, or use MAXLEN in LPOS, a count in LREM, smaller steps in XTRIM, shorter compaction buckets, or "
-    "equal scores for a lexicographic range",
+    "Raise maxmemory, or use MAXLEN in LPOS, a count in LREM, smaller steps in XTRIM, shorter compaction buckets, a "
+    "smaller search area, or equal scores for a lexicographic range",
 )
 HOOK_CALL: Final = Limit(1_000_000, 1, "the function was stopped after {steps} steps, the most for a hook")
 HOOK_LOOP: Final = Limit(

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
 from raftkv.commands.events import emits, emits_or_deletes
-from raftkv.commands.held_values import may_be_paged
+from raftkv.commands.held_values import may_be_paged, scan_budget
 from raftkv.commands.paged_reads import counted, members_near
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX, elements_max
@@ -40,6 +40,8 @@ _EXACT_DISTANCE_COST: Final = 4
 """In examined members. The cost of a search that stores its result includes this already."""
 _FIRST_BATCH: Final = 128
 _BATCH_MAX: Final = 2048
+_MEMBER_BYTES: Final = 32
+"""What a member counts in the budget of a search that may read pages."""
 _ESTIMATED_COUNT_MAX: Final = 16_384
 """Up to this COUNT, a search that needs exact distances first narrows its matches down with fast ones."""
 _ESTIMATE_MARGIN: Final = 1e-6
@@ -358,12 +360,14 @@ def _matches_in_cells(
     measure: DistanceFunction,
 ) -> Iterator[_Match]:
     """Yield the members in ``area``, the last arguments of :func:`members_near`. ``measure`` decides what that leaves open."""
-    size = _FIRST_BATCH
+    size, budget = _FIRST_BATCH, scan_budget(ctx, is_paid=True)
     for low, high in cells:
         start, stop = zset.count_before(low, b""), zset.count_before(high, b"")
         examined = ctx.examined + 1 - start
         while start < stop:  # with ANY, the search stops before it reads most members
             end = min(start + size, stop)
+            if budget is not None:
+                budget.examine((end - start) * _MEMBER_BYTES)
             if size == _BATCH_MAX:
                 ctx.expect(60 * size)
             for match in members_near(zset, start, end, *area):

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.held_values import may_be_paged
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD
@@ -21,11 +22,13 @@ from raftkv.protocol.replies import Reply
 from raftkv.store.cold import is_cold
 from raftkv.store.cold_memory import resident_bytes
 from raftkv.store.memory import DEADLINE_BYTES
+from raftkv.store.sizes import is_container
 from raftkv.store.value_types.base import BYTES_OVERHEAD
 from raftkv.store.value_types.registry import value_type_of
 
 _SAMPLES_DEFAULT: Final = 100_000
 _SAMPLES_IN_THE_LOG: Final = 5
+_PAGED_SAMPLES_MAX: Final = 10_000
 _IDLE_SAMPLES: Final = 64
 _POLICY_SWITCH_NOTE: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
@@ -159,6 +162,8 @@ def memory_usage(ctx: Context, argv: Argv) -> Reply:
     if not ctx.keyspace.local:
         # A script may store the reply, so it must be the same on every replica and in every replay.
         value = db.raw(key)
+        if may_be_paged(ctx) and is_container(value) and not 0 < samples <= _PAGED_SAMPLES_MAX:
+            samples = _PAGED_SAMPLES_MAX
         return BYTES_OVERHEAD + len(key) + value_type_of(value).estimate_memory(value, samples)
     value = db.stored(key)  # tools run this on every key, which must not load them all
     size = db.weigh(key, b"") + resident_bytes(value) if is_cold(value) else db.weigh(key, value, samples)

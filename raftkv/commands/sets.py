@@ -21,7 +21,7 @@ from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.paged_reads import require_each, require_strings, select_members
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions, shrinking_draws
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
@@ -341,12 +341,15 @@ def _difference(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
 def count_common(ctx: Context, sets: Sequence[IndexedSet | ZSet], limit: int) -> int:
     """Return the size of an intersection, but at most ``limit`` unless that is 0."""
     smallest, *others = sorted(sets, key=len)
-    if 0 < limit <= (tried := len(smallest) // _TRIED_SHARE):
+    tried = len(smallest) // _TRIED_SHARE
+    if is_paged := may_be_paged(ctx):  # each lookup may read pages, so their number is bounded
+        tried = min(tried, UNCHECKED_ELEMENTS_MAX)
+    if 0 < limit <= tried:
         members = islice(getattr(smallest, "scores", smallest), tried)
         common = (1 for member in members if all(member in other for other in others))
         if sum(islice(common, limit)) == limit:
             return limit
-    if may_be_paged(ctx):  # which bounds the pages that are read
+    if is_paged:
         ctx.require_elements(len(smallest))
     return min(select_members(smallest, others, True).count(1), limit or len(smallest))
 

@@ -11,14 +11,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any, Final
 
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.lists import require_range
-from raftkv.commands.paged_reads import require_span, require_strings
+from raftkv.commands.paged_reads import in_steps, require_span, require_strings
 from raftkv.commands.registry import Argv, Command, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.slots import check_pattern, leaves_slot
@@ -231,8 +230,8 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
             members: list[bytes] = value.members(*span)
             return members[::-1] if options.descending else members
         if not orders_sets:
-            require_strings(ctx, islice(value, start, stop))
-            return list(islice(value, start, stop))
+            require_strings(ctx, in_steps(value.slice, start, stop))
+            return [*value.slice(start, stop)]
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
     if kind == "list":
         require_range(ctx, value, 0, len(value), PAIR_BYTES + ELEMENT_BYTES)

@@ -27,6 +27,7 @@ from raftkv.store.value_types.json import JSON
 from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 KEY: Final = b"__key"
+_UNCHECKED_BYTES: Final = 1024 * 1024
 _LOAD_STEPS: Final = 2
 _REPLY_BYTES_PER_STEP: Final = 64
 """The speed of serializing a document once, as a whole, in the log."""
@@ -176,7 +177,10 @@ class Documents:
             for name, stored in fields.items():
                 if name not in row.values and name != schema.payload_field:
                     texts[name] = stored
-                    size += len(name) + size_of(stored)
+                    if (
+                        size := size + len(name) + size_of(stored)
+                    ) > _UNCHECKED_BYTES:  # the fields may come from pages
+                        walk.work.require(size)
         if content.has_payload and schema.payload_field is not None and not schema.on_json:
             row.payload = walk.load(row.key).get(schema.payload_field)
             size += size_of(row.payload)

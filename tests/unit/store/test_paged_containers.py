@@ -249,7 +249,7 @@ ALL = " ".join(map(str, range(COUNT)))
 TOO_LARGE = {
     "hash": f"HGETALL k; HVALS k; HMGET k {ALL}; HGETDEL k FIELDS {COUNT} {ALL}; HGETEX k FIELDS {COUNT} {ALL}; "
     "HRANDFIELD k 500 WITHVALUES; HRANDFIELD k -500 WITHVALUES; HSCAN k 0 COUNT 500; HEXPIRE k 100 FIELDS 1 5; "
-    "HSETEX k EX 100 FIELDS 1 a b; DUMP k",
+    "HSETEX k EX 100 FIELDS 1 a b; DUMP k; FT.SEARCH i *",
     "set": "SMEMBERS k; SPOP k 500; SPOP k 999; SRANDMEMBER k 500; SRANDMEMBER k -500; SSCAN k 0 COUNT 500; SINTER k k; "
     "SUNIONSTORE c k; SDIFF k c; ZUNION 1 k; SORT k ALPHA; SORT k BY no; DUMP k",
     "zset": "ZRANGE k 0 -1; ZRANGEBYSCORE k 0 500; ZRANGESTORE c k 0 500; ZPOPMIN k 500; ZMPOP 1 k MAX COUNT 500; "
@@ -261,6 +261,7 @@ TOO_LARGE = {
 @pytest.mark.parametrize("kind", FILLS)
 def test_a_command_that_needs_too_many_pages_is_refused(kind):
     node, _ = filled(kind)
+    node.send(["FT.CREATE i SCHEMA a TAG"])
     before = value_digest(node.value())
     for call in TOO_LARGE[kind].split(";"):
         (reply,), peak = with_peak(lambda call=call: node.send([call]))
@@ -288,7 +289,7 @@ def test_a_lexicographic_range_of_unequal_scores_examines_a_limited_size():
     assert node.send(["ZLEXCOUNT k - [1", "ZCARD k"]) == [1, COUNT]
 
 
-def test_a_range_of_too_many_members_is_not_removed_at_once():
+def test_with_tiering_one_command_visits_a_limited_number_of_members():
     node = Node(None, 4 * MIB)
     node.run_fast(
         [
@@ -296,8 +297,10 @@ def test_a_range_of_too_many_members_is_not_removed_at_once():
             for first in range(0, 30_000, 500)
         ]
     )
-    refused, *replies = node.send(["ZREMRANGEBYRANK k 0 -2", "ZREMRANGEBYRANK k 0 9999", "ZCARD k"])
-    assert (refused.code, replies) == ("OOM", [10_000, 20_000])
+    node.apply(memory.jobs_group(JobLimits(False, (), 1 << 30, 512 * KIB, 2 * MIB)))
+    assert "smaller search area" in str(node.send(["GEOSEARCH k FROMLONLAT -179.5 -85 BYRADIUS 90 km"])[0])
+    assert [reply.code for reply in node.send(["ZREMRANGEBYRANK k 0 -2", "ZINTERCARD 2 k k"])] == ["OOM"] * 2
+    assert node.send(["ZINTERCARD 2 k k LIMIT 9", "ZREMRANGEBYRANK k 0 9999", "ZCARD k"]) == [9, 10_000, 20_000]
 
 
 @pytest.mark.parametrize(
