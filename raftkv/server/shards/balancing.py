@@ -25,6 +25,8 @@ READINGS: Final = 3
 TOLERANCE: Final = 0.12
 """Nothing moves while all shards are this close to the mean."""
 GAIN_MIN: Final = 0.004
+UNSEEN_SAMPLES: Final = 4
+"""Slots that get up to this many samples on average may well get none in one reading."""
 MEMORY_MIN: Final = 1024 * 1024
 LOAD_MIN: Final = 100
 """Deviations are relative to at least these bytes and keys per second, so a nearly empty or idle cluster is even."""
@@ -79,11 +81,12 @@ class _Measure:
     def gains(self, slots: list[int], gap: float) -> list[float]:
         """Return how much the cost falls if the first 0, 1, 2... slots move to a shard that has ``gap`` less.
 
-        Two standard errors are deducted, or chance would keep shifting a compromise between memory and load.
+        Two standard errors are deducted, or chance would keep shifting a compromise between memory and load. Slots
+        without a sample have an error too, or they would seem free to move to the shard of a very hot key.
         """
-        sums = accumulate(map(self.weights.__getitem__, slots), initial=0.0)
+        sums, unseen = accumulate(map(self.weights.__getitem__, slots)), UNSEEN_SAMPLES * self._sample_weight
         error = 2 * abs(gap) * sqrt(self._sample_weight)
-        return [2 * (moved * (gap - moved) - error * sqrt(moved)) for moved in sums]
+        return [0.0, *(2 * (moved * (gap - moved) - error * sqrt(moved + unseen)) for moved in sums)]
 
 
 class Assessment:

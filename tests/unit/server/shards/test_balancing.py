@@ -76,8 +76,8 @@ def lumpy(rng, model):
     return amounts
 
 
-def sampled(rng, load):
-    counts = Counter(rng.choices(range(SLOTS), load, k=3000))
+def sampled(rng, load, samples=3000):
+    counts = Counter(rng.choices(range(SLOTS), load, k=samples))
     return [counts[slot] for slot in range(SLOTS)]
 
 
@@ -131,3 +131,13 @@ def test_a_full_shard_does_not_keep_another_from_receiving():
     model.immovable = range(SLOTS // 3, 2 * SLOTS // 3)
     model.settle(memory, load)
     assert model.totals(load)[1:] == pytest.approx([0.1 * TOTAL, TOTAL / 3], rel=0.1)
+
+
+@pytest.mark.parametrize("share", [0.3, 0.5])
+def test_slots_without_samples_do_not_drift_to_a_very_hot_key(share):
+    rng, model = Random(1), Model()
+    load = [TOTAL * share / (1 - share), *UNIFORM[1:]]
+    costs = [model.cost(UNIFORM, load)]
+    costs += [model.cost(UNIFORM, load) for _ in range(30) if model.step(UNIFORM, sampled(rng, load, 300), 300)]
+    assert costs == sorted(costs, reverse=True)
+    assert 1 <= len(costs) - 1 <= 2
