@@ -5,8 +5,8 @@ A cold value counts as if it were in memory, and is not read.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from itertools import islice
+from collections.abc import Iterable
+from itertools import chain, islice
 from typing import Any, Final
 
 from raftkv.fast import ColdValue, weigh_key
@@ -29,7 +29,8 @@ PREFIX_BYTES: Final = 4
 """What packing adds to each element."""
 KEY_SAMPLES: Final = 64
 ELEMENT_SAMPLES: Final = 8
-SLOT_SAMPLES: Final = 64
+TOTAL_SAMPLES: Final = 8192
+"""The most keys that are measured without a pause."""
 KEYS_PER_STEP: Final = 2048
 _SHORT_PIECE_BYTES: Final = 16 * 1024
 
@@ -43,15 +44,20 @@ def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) 
     count = size = 0
     for database in databases:
         for _, keys in database.keys_by_slot(range(slot, slot + 1)):
-            count, size = count + len(keys), size + _estimate(database, keys, samples)
+            count, size = count + len(keys), size + _estimate(database, islice(keys, samples), len(keys))
     return count, size
 
 
-def _estimate(database: Database, keys: Collection[bytes], samples: int) -> int:
-    items = [(key, value) for key in islice(keys, samples) if (value := database.stored(key)) is not None]
-    sampled = sum([weigh_key(key, value, False) for key, value in items]) + KEY_BYTES * len(items)
-    sampled += sum([_measure(value, ELEMENT_SAMPLES) for _, value in items if type(value) is not bytes])
-    return sampled * len(keys) // max(len(items), 1)
+def _estimate(database: Database, sample: Iterable[bytes], count: int) -> int:
+    """Return the bytes of ``count`` keys. The largest of the sample counts once, as it may be the only one of its kind."""
+    sizes = [
+        weigh_key(key, value, False) + (0 if type(value) is bytes else _measure(value, ELEMENT_SAMPLES))
+        for key in sample
+        if (value := database.stored(key)) is not None
+    ]
+    largest = max(sizes, default=0)
+    others = (sum(sizes) - largest) * (count - 1) // (len(sizes) - 1) if len(sizes) > 1 else largest * (count - 1)
+    return KEY_BYTES * count + largest + others
 
 
 def _measure(value: Any, elements: int) -> int:
@@ -97,13 +103,13 @@ async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], i
 
 
 def total_size(keyspace: Keyspace) -> tuple[int, int]:
-    """Return the number of keys, and their bytes as extrapolated from a few slots."""
-    keys = size = 0
-    for database in used_databases(keyspace):
-        slots = list(database.used_slots())
-        sampled = [*filter(None, map(database.bucket, slots[:: len(slots) // SLOT_SAMPLES + 1]))]
-        keys += database.size
-        size += sum(_estimate(database, item, 16) for item in sampled) * database.size // max(1, sum(map(len, sampled)))
+    """Return the number of keys, and their bytes as extrapolated from at most TOTAL_SAMPLES of them."""
+    databases, size = used_databases(keyspace), 0
+    keys = sum(database.size for database in databases)
+    for database in databases:
+        step = keys // TOTAL_SAMPLES + 1
+        tables = map(database.bucket, islice(database.used_slots(), 0, None, step))
+        size += _estimate(database, islice(chain.from_iterable(tables), database.size // step + 1), database.size)
     return keys, size
 
 
@@ -113,10 +119,12 @@ async def measure(replica: Replica) -> list[RangeSizes]:
     state, counts, sizes, work = replica.state, [0] * SLOTS, [0] * SLOTS, 0
     owned = [slice(item.first, item.last + 1) for item in state.map.ranges() if item.shard == (state.number or 0)]
     for database in used_databases(replica.machine.keyspace):
+        step = database.size // (KEY_SAMPLES * SLOTS) + 1  # a slot with more keys gets more samples
         for slot, keys in database.keys_by_slot(range(SLOTS)):
+            samples = min(len(keys), max(KEY_SAMPLES, len(keys) // step), TOTAL_SAMPLES)
             counts[slot] += len(keys)
-            sizes[slot] += _estimate(database, keys, KEY_SAMPLES)
-            if (work := work + 1 + min(len(keys), KEY_SAMPLES)) >= KEYS_PER_STEP:
+            sizes[slot] += _estimate(database, islice(keys, samples), len(keys))
+            if (work := work + 1 + samples) >= KEYS_PER_STEP:
                 work = 0
                 await replica.sleep(0)
     return [RangeSizes(span.start, counts[span], sizes[span]) for span in owned]
