@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, InvariantError, LimitError
 from raftkv.machine.packed import declarations_in, is_packed
+from raftkv.rules import versioned
 
 NOSPACE: Final = "NOSPACE"
 KINDS: Final = (NOSPACE,)
@@ -124,6 +125,14 @@ def command_of(commands: Sequence[Argv]) -> Argv:
 def takes_space(command: Command) -> bool:
     """Return whether a command is refused while a member's disk is full."""
     return DENYOOM in command.flags
+
+
+@versioned
+def needs_free_memory(command: Command, argv: Argv, _version: int) -> bool:
+    """Return whether a call is refused at ``maxmemory``. Libraries have a limit of their own, and a full node must
+    accept the repair of its eviction function.
+    """
+    return takes_space(command) and not (command.full_name == "FUNCTION LOAD" and len(argv) > 3)
 
 
 def any_takes_space(commands: Sequence[Argv]) -> bool:

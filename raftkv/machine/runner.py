@@ -29,7 +29,7 @@ from raftkv.errors import (
     UnknownOutcomeError,
 )
 from raftkv.fast import decode_scalars, parse, total_length
-from raftkv.machine.alarms import any_takes_space, takes_space
+from raftkv.machine.alarms import any_takes_space, needs_free_memory, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.batch import commands_in
 from raftkv.machine.growth import GrowthLimit, may_add_data
@@ -380,7 +380,7 @@ class Runner:
             return DroppedBranchError()
         if self.refusal is not None and takes_space(command):
             return self.refusal
-        if context.out_of_memory and takes_space(command):
+        if context.out_of_memory and needs_free_memory(command, argv, context.version):
             return OutOfMemoryError()
         if context.out_of_memory and command.write and may_add_data(command, argv):
             check_growth(context.memory or new_budget(context))

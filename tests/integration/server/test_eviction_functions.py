@@ -47,3 +47,24 @@ def test_protected_keys_displace_the_cache_in_the_other_kind_of_database(make_cl
         with pytest.raises(redis.OutOfMemoryError):
             fill(locks, "lock", 400)
         assert locks.exists(*(f"lock{n}" for n in range(150))) == 150
+
+
+@pytest.mark.parametrize("shards", [1])
+def test_a_full_node_accepts_the_repair_of_its_function(make_sharded, shards):
+    sharded = make_sharded(shards, proxy=True, fsync="no", maxmemory="1mb")
+    with redis.Redis(port=sharded.proxy_ports[0][0]) as db:
+        db.function_load(library("error('broken')"))
+        db.config_set("maxmemory-policy", "function:keep")
+        fill(db, "lock", 20)
+        for shard in range(shards):
+            with pytest.raises(redis.OutOfMemoryError):
+                fill(db, f"{{{sharded.key_in(shard)}}}", 400)
+        with pytest.raises(redis.OutOfMemoryError):
+            db.function_load(library(KEEP_LOCKS))
+        db.function_load(library(KEEP_LOCKS), replace=True)
+        for shard in range(shards):
+            with sharded.connect(shard) as node:
+                key = sharded.key_in(shard)
+                wait_until(lambda node=node, key=key: node.call("SET", key, 1) == "OK", "a write is accepted")
+        fill(db, "page", 200)
+        assert len(db.keys("lock*")) == 20
