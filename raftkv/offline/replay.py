@@ -32,14 +32,13 @@ from raftkv.machine.changes import ChangeCollector, Entry, Interest, InterestInd
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.arithmetic import check_past_entry
 from raftkv.offline.backup import translate_errors
-from raftkv.offline.past import PastBatch, past_keys, shard_point
+from raftkv.offline.past import PastBatch, PastState, shard_point
 from raftkv.offline.points import Replay, RestoreTarget
 from raftkv.offline.restorable import restorable
 from raftkv.offline.state import load_snapshot
 from raftkv.offline.tier import bounded_machine, tiered_limit
 from raftkv.platform.sockets import wait_until_closed
 from raftkv.serialization import encode_msgpack
-from raftkv.store.keyspace import Database
 from raftkv.util import forked
 from raftkv.util.system_memory import memory_available
 
@@ -150,24 +149,23 @@ def _send_past(
 ) -> None:
     """Send batches of past keys. Only the final batch, which is empty, carries the index ``last``."""
     ((number, prefix, _),) = request.interests
-    past, time_ms, shard, then = Database(machine.keyspace), 0, request.shard, None
+    past, time_ms, shard, then = None, 0, request.shard, None
     for index, payload in entries:
         if index == request.first:
             if shard is not None:
                 then = shard_point(machine, shard, prefix)
             elif machine.shards.number is not None:
                 raise RaftKVError("the cluster was sharded at that point; choose a later one, or restore a backup")
-            if number < machine.database_count and (
-                then is None or then.ranges
-            ):  # or it had none of the cluster's keys
-                past.share(machine.keyspace.databases[number])
-            time_ms = machine.stamp_ms
+            past, time_ms = PastState(machine, number, prefix, then), machine.stamp_ms
         aborts.replay(machine, index, payload)
+    assert past is not None
     machine.keyspace.now_ms = machine.stamp_ms
-    for keys in past_keys(number, machine.keyspace.databases[number], past, prefix):
+    if shard is not None:
+        points = encode_msgpack((then, shard_point(machine, shard, prefix)))
+        parent.sendall(framed(request.first - 1, encode_msgpack(PastBatch(time_ms, [], points))))
+    for keys in past.differences():
         parent.sendall(framed(request.first - 1, encode_msgpack(PastBatch(time_ms, keys))))
-    points = b"" if shard is None else encode_msgpack((then, shard_point(machine, shard, prefix)))
-    parent.sendall(framed(request.last, encode_msgpack(PastBatch(time_ms, [], points))))
+    parent.sendall(framed(request.last, encode_msgpack(PastBatch(time_ms, []))))
 
 
 def _load_base(machine: StateMachine, base: ReplayBase, first: int, aborts: Aborts) -> _Entries:

@@ -8,7 +8,9 @@ Any client can select the branch by its number. What others write there is neith
 
 from __future__ import annotations
 
+import re
 import secrets
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -21,11 +23,13 @@ from raftkv.cli.rollback.past import Past, Row
 from raftkv.commands.args import printable_arg
 from raftkv.errors import RaftKVError
 from raftkv.offline.diff import Difference
-from raftkv.offline.past import check_points
 from raftkv.protocol.typed import ErrorText
+from raftkv.util.setting_types import DATABASE_NAME
 
 _OPTION_TOO_NEW: Final = ("needs cluster version", "wrong number of arguments")
 """How nodes refuse IFUNCHANGED below cluster version 10."""
+REBALANCE_S: Final = 60.0
+"""How long a command waits for slot moves to end. Autopilot can start them at any time."""
 
 
 class RollbackBranch:
@@ -54,8 +58,24 @@ class RollbackBranch:
         return connection
 
     def _request(self, *argv: bytes | str | int) -> Any:
+        deadline = time.monotonic() + REBALANCE_S
         with self._connect(self._database) as connection:
-            return connection.request(*argv)
+            while True:
+                try:
+                    return connection.request(*argv)
+                except ReplyError as error:
+                    if "slots are moving" not in error.message or time.monotonic() > deadline:
+                        raise
+                time.sleep(0.1)
+
+    def check_database(self) -> None:
+        """Refuse an unknown name, which selecting it would create for good under ``create_databases``."""
+        if DATABASE_NAME.match(self._database):
+            with self._endpoint.connect() as connection:
+                info = connection.call("INFO", "server")
+            listed = re.search(rb"named_databases:(.*)\r", info) if isinstance(info, bytes) else None
+            if listed and f",{self._database}=" not in f",{listed[1].decode()}":
+                raise RaftKVError(f"there is no database '{self._database}'; INFO server lists the names")
 
     def find_shards(self) -> None:
         """Fill :attr:`shards`. The given node stands for its own shard, and the leaders for the others."""
@@ -100,7 +120,6 @@ class RollbackBranch:
                         raise RaftKVError(f"cannot write the key {difference.name!r} to the branch: {error}")
                     report(difference)
         if self.shards:
-            check_points([result[b"points"] for result in past.results])
             return None, point[1]
         return past.results[0][b"index"], past.results[0][b"time"] or None
 

@@ -129,6 +129,7 @@ def rollback(
     branch, report = RollbackBranch(endpoint, database), _Report(show, as_json=as_json)
     keeps = is_merging = False
     try:
+        branch.check_database()
         point = (
             ("INDEX", to_index or 0) if to_time is None else ("TIME", max(time_of(to_time, branch.cluster_time_ms), 1))
         )

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, cast
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.resp import encode
 from raftkv.offline.diff import Difference, KeySummary
-from raftkv.offline.past import BATCH_BYTES, BATCH_KEYS
-from raftkv.protocol.typed import ErrorText, Map, Push
+from raftkv.offline.past import BATCH_BYTES, BATCH_KEYS, check_points
+from raftkv.protocol.typed import ErrorText, Push
 
 
 class Row(NamedTuple):
@@ -32,6 +32,7 @@ class Past:
         """The final reply of each source, once all batches have been read."""
         for source in sources:
             source.send(encode(["RAFT.PAST", *point, prefix]))
+        self._decided = check_points([_read(one)[1] for one in sources]) if point[0] == "SHARDTIME" else set()
 
     def batches(self) -> Iterator[list[Row]]:
         """Yield the keys that may differ. Raises RaftKVError and OSError."""
@@ -44,13 +45,18 @@ class Past:
         yield batch
 
     def _rows(self, source: Connection) -> Iterator[Row]:
-        while isinstance(reply := source.read(), Push):
+        while isinstance(reply := _read(source), Push):
             database, rows = cast("list[Any]", reply[1:])
-            for key, payload, change, before, after in rows:
-                yield Row(Difference(database, key, change.decode(), _summary(before), _summary(after)), payload)
-        if isinstance(reply, ErrorText):
-            raise ReplyError(reply)
-        self.results.append(dict(cast("Map", reply).pairs))
+            for key, payload, change, before, after, *if_decided in rows:
+                if bool(if_decided) == (key in self._decided):
+                    yield Row(Difference(database, key, change.decode(), _summary(before), _summary(after)), payload)
+        self.results.append(dict(reply.pairs))
+
+
+def _read(source: Connection) -> Any:
+    if isinstance(reply := source.read(), ErrorText):
+        raise ReplyError(reply)
+    return reply
 
 
 def _key(row: Row) -> bytes:

@@ -24,7 +24,7 @@ from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client
 from raftkv.server.commands.common import host_port, text
 from raftkv.server.commands.persistence import last_save_s
 from raftkv.server.commands.topology import cluster_name, is_cluster_node, leader, members
-from raftkv.server.context import Node, ServerContext, databases_of, hot_keys
+from raftkv.server.context import Node, ServerContext, database_names, databases_of, hot_keys
 from raftkv.server.telemetry import CommandStatistics, human_bytes
 from raftkv.store.extensions import extensions_of
 from raftkv.store.index_builds import all_indexes
@@ -57,7 +57,7 @@ def _server(node: Node, status: ReplicationStatus) -> Fields:
         "fast_path": fast.FORM,
         "process_id": node.process_usage().pid,
         "run_id": node.run_id,
-        "created_databases": ",".join(f"{name}={number}" for name, number in node.machine.created_databases.items()),
+        "named_databases": ",".join(f"{name}={number}" for name, number in database_names(node).items()),
         "tcp_port": host_port(node.client_address(status.node_id) or node.settings.listen)[1],
         "server_time_usec": node.clock.wall_ms() * 1000,
         "uptime_in_seconds": uptime_s,

@@ -14,7 +14,7 @@ from raftkv.machine.changes import Interest
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import format_timestamp
 from raftkv.offline.diff import KeySummary
-from raftkv.offline.past import PastBatch, PastKey, shard_point
+from raftkv.offline.past import PastKey, shard_point
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
 from raftkv.serialization import encode_msgpack
@@ -39,7 +39,7 @@ class PastReader:
 
     async def send(self, client: Client, point: int, prefix: bytes, *, by_time: bool) -> Reply:
         """Push the past keys to ``client``, and return the index and time of the point. The time is nil if the point is
-        the newest entry. A shard adds what :func:`raftkv.offline.past.check_points` needs.
+        the newest entry. A shard first pushes what :func:`raftkv.offline.past.check_points` needs.
         """
         if self._is_busy:
             raise BusyError("this node is already replaying its log for a rollback; wait, or use another node")
@@ -51,14 +51,14 @@ class PastReader:
             if index > last:
                 raise CommandError(f"entry {index} is in the future: the log ends with entry {last}")
             self._check_existed(client.db, index)
-            time_ms, points = None, b""
+            time_ms = None
             if index < last:
-                time_ms, _, points = await self._push(client, index, last, prefix)
+                time_ms = await self._push(client, index, last, prefix)
             elif (shard := self._machine.shards.number) is not None:
-                points = encode_msgpack([shard_point(self._machine, shard, prefix)] * 2)
+                _push_points(client, encode_msgpack([shard_point(self._machine, shard, prefix)] * 2))
         finally:
             self._is_busy = False
-        return {b"index": index, b"time": time_ms, **({b"points": points} if points else {})}
+        return {b"index": index, b"time": time_ms}
 
     def _check_existed(self, database: int, index: int) -> None:
         """Refuse a point before the creation of a branch, when its database was empty or held unrelated keys."""
@@ -79,7 +79,7 @@ class PastReader:
             raise await self._too_old(format_timestamp(time_ms))
         return index
 
-    async def _push(self, client: Client, index: int, last: int, prefix: bytes) -> PastBatch:
+    async def _push(self, client: Client, index: int, last: int, prefix: bytes) -> int:
         try:
             base = await self._replayer.find_base(index + 1)
         except TooOldError:
@@ -90,9 +90,11 @@ class PastReader:
             async for _, batch in found:
                 if not await client.wait_drained(self._monotonic, STUCK_S):
                     raise BusyError("the client has stopped reading")
+                if batch.points:
+                    _push_points(client, batch.points)
                 if batch.keys:
                     client.write(encode(Push([b"past", client.db, [*map(_row, batch.keys)]]), 3))
-        return batch
+        return batch.time_ms
 
     async def _too_old(self, point: str) -> TooOldError:
         earliest = await self._replayer.earliest_index()
@@ -103,9 +105,13 @@ class PastReader:
         )
 
 
+def _push_points(client: Client, points: bytes) -> None:
+    client.write(encode(Push([b"points", points]), 3))
+
+
 def _row(past: PastKey) -> Reply:
-    found = past.difference
-    return [found.key, past.payload, found.change.encode(), _summary(found.before), _summary(found.after)]
+    found, marks = past.difference, [b"if_decided"] * past.if_decided
+    return [found.key, past.payload, found.change.encode(), _summary(found.before), _summary(found.after), *marks]
 
 
 def _summary(summary: KeySummary | None) -> Reply:

@@ -9,6 +9,7 @@ import redis
 
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
+from tests.integration.cli.test_rollback import rollback
 
 
 def test_nodes_agree_on_names_and_keep_them(make_cluster):
@@ -84,3 +85,14 @@ def test_a_group_with_its_own_names_cannot_become_a_shard(make_sharded):
         connection.request("SELECT", "mine")
     with pytest.raises(RaftKVError, match="created databases of its own"):
         sharded.add(1)
+
+
+def test_a_rollback_creates_no_name(make_cluster):
+    cluster = make_cluster(1, create_databases=True, databases="users=3")
+    with cluster.connect(0) as connection:
+        connection.request("SELECT", "orders")
+        options = "--to-index", connection.request("RAFT.TOKEN"), "--all", "--db"
+        assert "no database 'order'" in rollback(cluster, *options, "order", code=1).stderr
+        assert b"order=" not in connection.request("INFO", "server")
+        for name in ("orders", "users"):
+            assert "Nothing to roll back" in rollback(cluster, *options, name).stdout

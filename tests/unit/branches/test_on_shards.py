@@ -10,7 +10,7 @@ from raftkv.machine.database_use import claim_group
 from raftkv.machine.plugins import load_group
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
-from raftkv.offline.past import check_points, shard_point
+from raftkv.offline.past import PastState, check_points, shard_point
 from raftkv.serialization import encode_msgpack
 from raftkv.versions import V10
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT, ShardMachine, words
@@ -113,3 +113,28 @@ def test_a_rollback_refuses_half_a_transaction_and_missing_slots():
         check(b"")
     first.apply(transaction_group(Commit(ID)))
     check(b"")
+
+
+@pytest.mark.parametrize("is_decided", [False, True])
+@pytest.mark.parametrize(("line", "prefix"), [("SET b 1", b""), ("SET b 1", b"other"), ("SORT b STORE b", b"other")])
+def test_a_rollback_includes_a_prepared_part_if_it_was_decided(is_decided, line, prefix):
+    first, second = ShardMachine(0), ShardMachine(1)
+    decide = transaction_group(Decide(ID, 0, Part(0, [words("SET a 1")]), 2, (0,), b""))
+    first.move(second)
+    first.run("RPUSH b 0")
+    prepare(first, line)
+    if is_decided:
+        second.apply(decide)
+    points = [shard_point(shard.machine, number, prefix) for number, shard in enumerate((first, second))]
+    past = PastState(first.machine, 0, prefix, points[0])
+    first.run("SET {b}later 1")
+    first.apply(transaction_group(Commit(ID)))
+    first.run("SET b 2")
+    decided = check_points([encode_msgpack([point] * 2) for point in points])
+    found = {
+        key.difference.key: key.difference.after and key.difference.after.kind
+        for batch in past.differences()
+        for key in batch
+        if key.if_decided == (key.difference.key in decided)
+    }
+    assert found == ({} if prefix else {b"b": "string" if is_decided else "list", b"{b}later": None})
