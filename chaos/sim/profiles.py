@@ -513,7 +513,7 @@ _ALL: Final = (
     ),
     Profile(
         "protected",
-        "a cache at maxmemory whose eviction function protects some keys, and is sometimes broken or missing",
+        "a cache at maxmemory whose eviction function protects some keys, and is sometimes broken or missing, with rollbacks",
         {"kill": 3, "kill_leader": 2, "isolate_leader": 2, "transfer": 3},
         0.6,
         maxmemory=300_000,

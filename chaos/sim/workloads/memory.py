@@ -7,7 +7,7 @@ anew at each start of a node. The workload reports these violations:
 * ``expiry behind``: the number of keys with a TTL grew while expired keys awaited removal, or some remain at the end.
 * ``memory state``: after an entry, replicas differ in their key count or memory limit state.
 * ``wrong victim``: an acknowledged key without a TTL was evicted under a policy other than ``allkeys-*``.
-* ``refused write``: a write that was refused with OOM took effect.
+* ``refused write``: a write that was refused with OOM, or rolled back, took effect.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from raftkv.errors import OutOfMemoryError, RaftKVError
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.expiry import WORK_PER_ENTRY
 from raftkv.machine.machine import GroupResult, StateMachine
+from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.memory import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.store.keyspace import Database
@@ -43,6 +44,11 @@ LATE_MS: Final = 1000
 REPLY_TIMEOUT_S: Final = 0.5
 """A client sends its next request after this long, even without a reply."""
 WIDE_SCRIPT: Final = b"redis.call('SETRANGE', KEYS[1], ARGV[1], 'x') return redis.call('PEXPIRE', KEYS[1], ARGV[2])"
+REFUSED_SCRIPT: Final = (
+    b"redis.call('SET', KEYS[1], 'v') redis.call('SETRANGE', KEYS[2], 2000, 'x') redis.call('DEL', KEYS[2]) "
+    b"redis.call('TDIGEST.CREATE', KEYS[2], 'COMPRESSION', 1000000000)"
+)
+"""Creates one key, and grows and deletes a protected one, before it exceeds a limit and is rolled back."""
 LIBRARY: Final = b"#!lua name=cache\nredis.register_function('keep', function(_, _, size, ttl, idle) %b end)"
 WORKING: Final = b"return (ttl >= 0 or size > 1000) and idle"
 BROKEN: Final = (b"error('broken')", b"while true do end")
@@ -117,12 +123,16 @@ class MemoryChecks:
         database, due_ms = leader.machine.keyspace[0], leader.machine.next_expiry_ms
         if self.kept and due_ms is not None and due_ms < leader.serving.time.wall_ms() - LATE_MS:
             raise Violation("expiry behind", f"{leader.id} still holds a key that expired at {due_ms}")
+        self.check_keys(lambda key: database.raw(key) is not None)
+
+    def check_keys(self, exists: Callable[[bytes], bool]) -> None:
+        """Check evictions and refused writes."""
         for key in () if self.policy.startswith("allkeys") else self.kept:
-            if database.raw(key) is None:
+            if not exists(key):
                 raise Violation("wrong victim", f"{key.decode()} has no TTL, but was evicted under {self.policy}")
         for key in self.refused:
-            if database.raw(key) is not None:
-                raise Violation("refused write", f"{key.decode()} exists, although its write was rejected with OOM")
+            if exists(key):
+                raise Violation("refused write", f"{key.decode()} exists, although its write was refused")
 
 
 class CacheClient(SequentialClient):
@@ -155,6 +165,8 @@ class CacheClient(SequentialClient):
             (self._planned,) = self.rng.choices(plans, (16, 4, 2, 4, 1))
             if self.world.profile.eviction_function and (self._requests == 1 or self.rng.random() < 0.2):
                 self._planned.append(self._change_function)
+            elif self.world.profile.eviction_function and self._checks.kept and self.rng.random() < 0.2:
+                self._planned.append(self._rolled_back)
         self.world.scheduler.after(REPLY_TIMEOUT_S, self._finish, self._requests)
         leader.later(0.0, self._propose, leader, *self._planned.pop()(), self._requests)
 
@@ -179,6 +191,10 @@ class CacheClient(SequentialClient):
     def _change_function(self) -> tuple[int, list[list[bytes]]]:
         (body,) = self.rng.choices((WORKING, *BROKEN, None), (9, 1, 1, 1))
         return PLAIN, [[b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY % body] if body else [b"FUNCTION", b"FLUSH"]]
+
+    def _rolled_back(self) -> tuple[int, list[list[bytes]]]:
+        kept = self.rng.choice(self._checks.kept[-5:])
+        return PLAIN, [[b"EVAL", REFUSED_SCRIPT, b"2", b"%b-%d" % (kept, self._requests), kept]]
 
     def _keep(self) -> tuple[int, list[list[bytes]]]:
         return PLAIN, [[b"SET", self._key(), b"kept"]]
@@ -225,9 +241,12 @@ class CacheClient(SequentialClient):
         history.acknowledged += 1
         history.last_acknowledged_s = self.world.scheduler.now
         for argv, reply in zip(commands, replies, strict=True) if isinstance(replies, list) else ():
-            if isinstance(reply, OutOfMemoryError):
+            if argv[:2] == [b"EVAL", REFUSED_SCRIPT]:
+                self._checks.refused.append(argv[3])
+                self.world.guards["rolled_back_scripts"] += "rolled back" in str(reply)
+            elif isinstance(reply, OutOfMemoryError):
                 self._checks.refused.append(argv[2] if argv[0] == b"COPY" else argv[1])
-            elif argv[0] == b"SET":
+            elif argv[0] == b"SET" and not isinstance(reply, SlotError):
                 self._checks.kept.append(argv[1])
 
     def _finish(self, number: int) -> None:
