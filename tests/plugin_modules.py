@@ -1,57 +1,14 @@
-"""Builds small WebAssembly plugins for tests, without a C compiler."""
+"""The WebAssembly plugins of the tests."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-import wasmtime
+from chaos.plugin_modules import BUFFER, REPLY_FETCHED, plugin, read, reply, wasm, write
 
-from raftkv.server.plugins.values import pack
+__all__ = ["BUFFER", "REPLY_FETCHED", "plugin", "read", "reply", "wasm", "write"]
 
 EXAMPLES = Path(__file__).parents[1] / "examples" / "plugins"
 HISTOGRAM = (EXAMPLES / "histogram.wasm").read_bytes()
-BUFFER = 32768
 SPIN = "(loop (br 0))"
 REPLY_INPUT = f"(drop (call $input)) (call $fetch (i32.const {BUFFER})) (call $reply (i32.const {BUFFER}))"
-REPLY_FETCHED = f"(call $fetch (i32.const {BUFFER})) (call $reply (i32.const {BUFFER}))"
-_IMPORTS = """
-    (import "raftkv" "input" (func $input (result i32)))
-    (import "raftkv" "read" (func $read (param i32) (result i32)))
-    (import "raftkv" "fetch" (func $fetch (param i32)))
-    (import "raftkv" "write" (func $write (param i32)))
-    (import "raftkv" "reply" (func $reply (param i32)))
-"""
-
-
-def wasm(text):
-    return bytes(wasmtime.wat2wasm(text))
-
-
-def read(line):
-    return "(drop (call $read {}))", line.encode().split()
-
-
-def write(line):
-    return "(call $write {})", line.encode().split()
-
-
-def reply(value):
-    return "(call $reply {})", value
-
-
-def plugin(extra="", **functions):
-    """Return a module. A function is a list of steps: instructions, or what `read`, `write` and `reply` return."""
-    data, parts = b"", []
-    for name, steps in functions.items():
-        body = []
-        for step in steps:
-            if isinstance(step, str):
-                body.append(step)
-            else:
-                body.append(step[0].format(f"(i32.const {len(data)})"))
-                data += pack(step[1], len(data))
-        parts.append(f'(func ${name} (export "{name}") {" ".join(body)})')
-    assert len(data) <= BUFFER
-    escaped = "".join(f"\\{byte:02x}" for byte in data)
-    memory = f'(memory (export "memory") 1) (data (i32.const 0) "{escaped}")'
-    return wasm(f"(module {_IMPORTS} {memory} {extra} {' '.join(parts)})")

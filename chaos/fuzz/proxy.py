@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from itertools import groupby
 from multiprocessing.util import Finalize
@@ -35,12 +35,13 @@ REPLY: Final = "the proxy replies differently"
 EVENTS: Final = "the shards notify differently"
 STATE: Final = "the shards have another state"
 HOOK_ERRORS: Final = "the shards have other hook errors"
-_DATABASES: Final = range(16)
 _MARKER_DATABASE: Final = 9
 _DURATION: Final = re.compile(rb"execution_time\r\n(\$[0-9]+\r\n|,)[-+.e0-9]+")
 _INDEX_SIZES: Final = re.compile(rb"(num_terms|_mb|bytes_per_record_avg)\r\n(\$[0-9]+\r\n|[:,])[-+.e0-9]+")
 """FT.INFO adds up what each shard stores, also in a script."""
 _REJECTED: Final = b"-EXECABORT %bREJECTED " % DISCARDED.encode()
+_OF_FIRST_KEY: Final = b"-CONFLICT ", b"-REJECTED ", _REJECTED
+"""These errors name the first of several keys, which depends on the order of the shards."""
 _READS: Final = (b"PEXPIRETIME @".split(), b"XINFO STREAM @ FULL COUNT 0".split(), b"DUMP @".split())
 _CHANNEL: Final = b"__keyspace@"
 
@@ -70,6 +71,8 @@ def _comparable(argv: Argv, reply: bytes) -> object:
         return "a key"
     if name in {b"KEYS", b"TS.QUERYINDEX"} and reply.startswith((b"*", b"~")):  # in the order of a hash table
         return reply[:1], sorted(_elements(reply))
+    if name in {b"BRANCH.MERGE", b"PLUGIN.CALL"} and reply.startswith(_OF_FIRST_KEY):
+        return reply.split()[: 1 + reply.startswith(_REJECTED)]
     if b"FT.INFO" in map(bytes.upper, argv):
         return _INDEX_SIZES.sub(b"", reply)
     return _DURATION.sub(b"", reply) if name == b"FT.HYBRID" else reply
@@ -124,6 +127,8 @@ class _Side:
 
     def _clear(self) -> None:
         """Remove what an earlier case has left."""
+        for branch in _decoded(*self._ask(0, [b"BRANCH.LIST"])):
+            self._ask(0, [b"BRANCH.DROP", branch[b"name"]])
         listings = [b"HOOK.LIST"], [b"SCHEMA.LIST"], [b"JSON.INDEX", b"LIST"], [b"FT._LIST"]
         for database in (0, 1):
             hooks, schemas, paths, indexes = map(_decoded, self._ask(database, *listings))
@@ -158,7 +163,7 @@ class _Side:
 
     def keys(self) -> list[Location]:
         found = []
-        for database in _DATABASES:
+        for database in range(int(_decoded(*self._ask(0, [b"CONFIG", b"GET", b"databases"]))[b"databases"])):
             cursor = None
             while cursor != b"0":
                 cursor, keys = _decoded(*self._ask(database, [b"SCAN", cursor or b"0", b"COUNT", b"100000"]))
@@ -198,7 +203,7 @@ def _check_effects(single: _Side, sharded: _Side) -> None:
         check_equal(HOOK_ERRORS, errors, sharded.hook_errors())
 
 
-def compare(target: Target, steps: Sequence[Step]) -> None:
+def compare(target: Target, steps: Iterable[Step]) -> None:
     """Empty both sides, and send them the steps. Raises CheckError at the first difference."""
     with ExitStack() as stack:
         pairs = [[*map(stack.enter_context, target.connect(at % SHARDS))] for at in range(3 * SHARDS + 1)]
@@ -221,18 +226,25 @@ def compare(target: Target, steps: Sequence[Step]) -> None:
 
 
 @cache
-def _shared_target() -> Target:
-    target = Target()
+def _shared_target(*, features: bool) -> Target:
+    target = Target(features=features)
     Finalize(None, target.close, exitpriority=0)  # worker processes ignore atexit
     return target
 
 
-def run(steps: Sequence[Step]) -> None:
-    """Run the steps on nodes that all cases of this process share, because starting them takes seconds."""
-    target = _shared_target()
+@contextmanager
+def shared_target(*, features: bool = False) -> Iterator[Target]:
+    """Yield nodes that all cases of this process share, because starting them takes seconds."""
+    target = _shared_target(features=features)
     try:
-        compare(target, steps)
+        yield target
     except OSError:  # a node hangs or has crashed
         _shared_target.cache_clear()
         target.close()
         raise
+
+
+def run(steps: Sequence[Step]) -> None:
+    """Run a case of :mod:`chaos.fuzz.proxy_cases`. Raises CheckError."""
+    with shared_target() as target:
+        compare(target, steps)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import mmap
 import struct
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
@@ -27,6 +28,7 @@ from raftkv.admin.topology import LOOPBACK, free_ports, shuffled_ports
 from raftkv.commands.registry import Argv, Context
 from raftkv.fast import advance_replies
 from raftkv.protocol.encoder import encode_commands
+from raftkv.server.tier.service import TierService
 from raftkv.server.writes import LeaderTime
 from raftkv.util.clock import SystemClock
 
@@ -57,6 +59,18 @@ def make_repeatable(clock_path: str) -> None:
             inject(context_class, "rng", property(partial(reseeded, rng.fget)))
 
 
+def run_in_memory() -> None:
+    """Patch a node to start with ``--in-memory`` instead of its data directory."""
+    at = sys.argv.index("--data")
+    sys.argv[at : at + 2] = ["--in-memory"]
+
+
+def spill_everything() -> None:
+    """Patch a node to tier, and to keep no value in memory that can move to disk."""
+    sys.argv += ["--maxmemory", "128mb", "--maxmemory-policy", "tier"]
+    inject(TierService, "_excess", lambda service: service._budget.spillable_bytes)
+
+
 def exchange(connection: Connection, commands: Sequence[Argv], on_silence: Callable[[], object] = list) -> list[bytes]:
     """Send a pipeline, and return its encoded replies. ``on_silence`` is called repeatedly while none arrives."""
     connection.send(encode_commands(commands))
@@ -75,21 +89,28 @@ def exchange(connection: Connection, commands: Sequence[Argv], on_silence: Calla
 
 
 class Target:
-    """Starts the processes. ``patch`` is for the shards only."""
+    """Starts the processes. ``patch`` is for the shards only.
 
-    def __init__(self, patch: Patch = NO_PATCH) -> None:
+    With ``features``, all create databases on first use, the unsharded node runs in memory, and all shards but the first
+    spill every value that they can.
+    """
+
+    def __init__(self, patch: Patch = NO_PATCH, *, features: bool = False) -> None:
         with ExitStack() as stack:
             folder = Path(stack.enter_context(TemporaryDirectory()))
             (folder / "clock").write_bytes(_TIME.pack(START_MS))
             self._clock = stack.enter_context(_map_clock(str(folder / "clock")))
             ports = partial(free_ports, among=iter(shuffled_ports()))
             repeatable = Patch.of(make_repeatable, str(folder / "clock"))
-            self.single = ShardedCluster(folder / "single", 1, ports=ports, proxy=False, **_SETTINGS)
-            self.sharded = ShardedCluster(folder / "sharded", 1, ports=ports, proxy=True, **_SETTINGS)
-            for cluster, count, own in ((self.single, 1, NO_PATCH), (self.sharded, SHARDS, patch)):
+            settings = _SETTINGS | {"create_databases": features}
+            self.single = ShardedCluster(folder / "single", 1, ports=ports, proxy=False, **settings)
+            self.sharded = ShardedCluster(folder / "sharded", 1, ports=ports, proxy=True, **settings)
+            in_memory = Patch.of(run_in_memory) if features else NO_PATCH
+            for cluster, count, own in ((self.single, 1, in_memory), (self.sharded, SHARDS, patch)):
                 stack.enter_context(closing(cluster))
-                for _ in range(count):
-                    cluster.prepare().patches[0] = repeatable + own
+                for number in range(count):
+                    tiering = Patch.of(spill_everything) if features and number else NO_PATCH
+                    cluster.prepare().patches[0] = repeatable + own + tiering
                 cluster.start(count)
             self.markers = [self.sharded.key_in(shard, "marker").encode() for shard in range(SHARDS)]
             """A key of each shard."""
@@ -100,6 +121,10 @@ class Target:
         single, proxy = self.single[0].ports[0], self.sharded.proxy_ports[shard][0]
         return Connection(LOOPBACK, single, timeout_s=TIMEOUT_S), Connection(LOOPBACK, proxy, timeout_s=TIMEOUT_S)
 
+    @property
+    def now_ms(self) -> int:
+        return int(_TIME.unpack(self._clock)[0])
+
     def advance(self, milliseconds: int) -> None:
         """Move all clocks forward."""
-        self._clock[:] = _TIME.pack(_TIME.unpack(self._clock)[0] + milliseconds)
+        self._clock[:] = _TIME.pack(self.now_ms + milliseconds)

@@ -7,7 +7,11 @@ from pathlib import Path
 from chaos.patches import inject
 from raftkv.hooks.failures import FailureLog
 from raftkv.machine.events import KeyspaceNotifier
+from raftkv.server.context import ServerContext
+from raftkv.server.plugins.call import Attempt
 from raftkv.server.shards.transactions import calls, replies
+from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.watch.past import PastReader
 from raftkv.store.keyspace import Database
 
 
@@ -36,8 +40,15 @@ def differ_on_request(switch):
     def expire_late(set_expiry, database, key, at_ms):
         set_expiry(database, key, at_ms + 1)
 
+    def ignore_conflicts(as_run, coordinator, attempt, argv):
+        return as_run(coordinator, attempt, [*argv, b"THEIRS"] if argv[0] == b"BRANCH.MERGE" else argv)
+
     add("reply", replies, "assemble", lambda assemble, *args: assemble(*args).replace(b"$1\r\n1\r\n", b"$1\r\n2\r\n"))
     add("refusal", calls.Resolver, "resolve", refuse_rename)
     add("deadline", Database, "set_expiry", expire_late)
     add("event", KeyspaceNotifier, "end", notify_twice)
+    add("plugin", Attempt, "_submit", lambda submit, call, writes, reply: submit(call, writes[:1], reply))
+    add("merge", TransactionCoordinator, "_branch_command", ignore_conflicts)
+    add("rollback", PastReader, "_index_at", lambda index_at, past, _time, now, last: index_at(past, now, now, last))
+    add("name", ServerContext, "resolve_database", lambda _right, _context, name: b"0" if name == b"named" else name)
     add("hook error", FailureLog, "add", lambda *_: None)

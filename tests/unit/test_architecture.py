@@ -158,7 +158,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     "jsonschema_rs": ("raftkv.schemas.engine", "tests"),
     "grpc": ("raftkv.grpc.kv_pb2_grpc", "tests", "examples"),  # grpcio is not safe in a process that forks
     "grpclib": ("raftkv.server.grpc",),
-    "wasmtime": ("raftkv.server.plugins.engine", "raftkv.server.plugins.runtime", "tests"),
+    "wasmtime": ("raftkv.server.plugins.engine", "raftkv.server.plugins.runtime", "chaos.plugin_modules", "tests"),
     "pickle": (),
 }
 """The only packages that may import each of these modules."""

@@ -38,7 +38,7 @@ def running(switch):
 
 @pytest.fixture
 def target(running, switch, monkeypatch):
-    monkeypatch.setattr(proxy, "_shared_target", lambda: running)
+    monkeypatch.setattr(proxy, "_shared_target", lambda **_: running)
     yield running
     switch.unlink(missing_ok=True)
 
