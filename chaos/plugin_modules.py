@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
-from raftkv.server.plugins.values import pack
+from raftkv.server.plugins import pack
 
 Call: TypeAlias = tuple[str, Any]
 """Instructions with a placeholder for the address of a value, and that value."""

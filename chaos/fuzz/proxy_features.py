@@ -1,6 +1,6 @@
 """Compares plugin calls, branches, named databases and ``raftkv rollback`` on shards with those on an unsharded node.
 
-The checks are those of :mod:`chaos.fuzz.proxy`. Meanwhile slots move, two shards keep their values on disk, and a hook
+The checks are those of :mod:`chaos.fuzz.proxy`. Meanwhile slots move, one shard keeps its values on disk, and a hook
 refuses some writes, so that calls and merges are rolled back on all shards. The unsharded node runs with ``--in-memory``.
 
 Two commands stand for the operator: ``MOVE-SLOT key shard``, and ``ROLL-BACK milliseconds prefix database``.
@@ -22,7 +22,7 @@ from chaos.fuzz.arguments import START_MS
 from chaos.fuzz.cases import Step
 from chaos.fuzz.checks import CheckError, check_equal
 from chaos.fuzz.proxy_target import SHARDS, TIMEOUT_S, Target
-from chaos.plugin_modules import REPLY_FETCHED, plugin, read, write
+from chaos.plugin_modules import REPLY_FETCHED, Call, plugin, read, write
 from chaos.shards import slot_of
 from raftkv.admin.children import RAFTKV, search_path
 from raftkv.commands.registry import Argv
@@ -68,7 +68,7 @@ class _Case:
         )
 
     def _module(self) -> bytes:
-        rng, functions = self._rng, {}
+        rng, functions = self._rng, dict[str, list[str | Call]]()
         for number in range(_FUNCTIONS):
             reads = f"MGET {' '.join(rng.sample(STRINGS, 3))}", f"LRANGE {rng.choice(LISTS)} 0 2"
             writes = [write(self._write(0.1)) for _ in range(rng.randrange(4))]

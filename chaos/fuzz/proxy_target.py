@@ -28,7 +28,7 @@ from raftkv.admin.topology import LOOPBACK, free_ports, shuffled_ports
 from raftkv.commands.registry import Argv, Context
 from raftkv.fast import advance_replies
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.tier.service import TierService
+from raftkv.server.tier import TierService
 from raftkv.server.writes import LeaderTime
 from raftkv.util.clock import SystemClock
 
@@ -91,8 +91,8 @@ def exchange(connection: Connection, commands: Sequence[Argv], on_silence: Calla
 class Target:
     """Starts the processes. ``patch`` is for the shards only.
 
-    With ``features``, all create databases on first use, the unsharded node runs in memory, and all shards but the first
-    spill every value that they can.
+    With ``features``, all create databases on first use, the unsharded node runs in memory, and shard 1 spills every
+    value that it can.
     """
 
     def __init__(self, patch: Patch = NO_PATCH, *, features: bool = False) -> None:
@@ -109,7 +109,7 @@ class Target:
             for cluster, count, own in ((self.single, 1, in_memory), (self.sharded, SHARDS, patch)):
                 stack.enter_context(closing(cluster))
                 for number in range(count):
-                    tiering = Patch.of(spill_everything) if features and number else NO_PATCH
+                    tiering = Patch.of(spill_everything) if features and number == 1 else NO_PATCH
                     cluster.prepare().patches[0] = repeatable + own + tiering
                 cluster.start(count)
             self.markers = [self.sharded.key_in(shard, "marker").encode() for shard in range(SHARDS)]

@@ -16,5 +16,6 @@ and replicas would diverge. It runs on the node that receives the call, and only
 
 from raftkv.server.plugins.call import CallRequest
 from raftkv.server.plugins.service import PluginService
+from raftkv.server.plugins.values import pack
 
-__all__ = ["CallRequest", "PluginService"]
+__all__ = ["CallRequest", "PluginService", "pack"]
