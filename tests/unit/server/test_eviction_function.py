@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 
 from raftkv.config import ConfigError, Settings
 from raftkv.errors import OutOfMemoryError
-from raftkv.machine.memory import settings_group
+from raftkv.machine.memory import full_group, settings_group
 from raftkv.machine.required_versions import group_requirement
 from raftkv.server.memory.eviction_function import RETRY_MS
-from raftkv.versions import V11
+from raftkv.versions import V10, V11
+from tests.unit.machine.shard_machines import ShardMachine
 from tests.unit.server.test_memory import Node, commands, sets
 
 KEEP_LOCKS = "return name:sub(1, 4) ~= 'lock' and idle"
@@ -127,3 +130,12 @@ def test_a_malformed_policy_is_refused(policy):
 
 def test_older_members_are_never_sent_the_policy():
     assert group_requirement(settings_group({"maxmemory_policy": "function:keep"})).version == V11
+
+
+@pytest.mark.parametrize(("version", "expected"), [(V10, "OOM"), (V11, b"eviction")])
+def test_a_full_node_replaces_a_library_from_version_11(version, expected):
+    node = ShardMachine()
+    node.version = version
+    node.apply(full_group(full=True))
+    code = shlex.quote(library(KEEP_LOCKS))
+    assert node.run(f"FUNCTION LOAD {code}", f"FUNCTION LOAD REPLACE {code}") == ["OOM", expected]
