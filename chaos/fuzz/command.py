@@ -27,6 +27,7 @@ def fuzz(
             help="replicated: four replicas of one log; single: one command at a time; eventual: an eventual database; "
             "mixed: those three in turn; sharded: two shards with moving slots; "
             "proxy: the proxy ports of three real shards against an unsharded node; "
+            "features: the same for plugins, branches, named databases and rollbacks, with tiering and slot moves; "
             "tiered: every value spilled after every command; "
             "extensions: what history, branches, hooks and schemas promise; "
             "permissions: what a restricted user can read and change; "

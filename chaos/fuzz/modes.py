@@ -16,6 +16,7 @@ from chaos.fuzz import (
     processes,
     proxy,
     proxy_cases,
+    proxy_features,
     replicated,
     sharded,
     single,
@@ -35,6 +36,7 @@ _RUNNERS: Final = {
     "eventual": eventual.run,
     "sharded": sharded.run,
     "proxy": proxy.run,
+    "features": proxy_features.run,
     "tiered": tiered.run,
     "extensions": extensions.run,
     "permissions": permissions.run,
@@ -79,6 +81,8 @@ class Case(NamedTuple):
             return permissions.steps_of(rng, self.length)
         if self.mode == "proxy":
             return proxy_cases.steps_of(rng, self.length)
+        if self.mode == "features":
+            return proxy_features.steps_of(rng, self.length)
         without = tuple(NOT_EVENTUAL_GROUPS) if self.mode == "eventual" else ()
         extended = self.mode == "extensions" or self.seed % EXTENDED_EVERY == 0
         generator = CaseGenerator(rng, without=without, extended=extended)
