@@ -32,7 +32,7 @@ from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryE
 from raftkv.history.state import History
 from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
 from raftkv.indexes.search_definition import SearchDefinition
-from raftkv.machine.alarms import takes_space
+from raftkv.machine.alarms import needs_free_memory, takes_space
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.machine.plugins import Plugin, Plugins
@@ -390,7 +390,7 @@ class Catalog:
         runner = self._host.runner
         if runner.refusal is not None and takes_space(command):
             raise CommandError(runner.refusal.message, code=runner.refusal.code)
-        if runner.full and "denyoom" in command.flags:
+        if runner.full and needs_free_memory(command, argv, context.version):
             raise OutOfMemoryError
         context.db_index = order.database
         if argv is not order.argv:

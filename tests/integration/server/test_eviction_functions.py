@@ -49,7 +49,7 @@ def test_protected_keys_displace_the_cache_in_the_other_kind_of_database(make_cl
         assert locks.exists(*(f"lock{n}" for n in range(150))) == 150
 
 
-@pytest.mark.parametrize("shards", [1])
+@pytest.mark.parametrize("shards", [1, 2])
 def test_a_full_node_accepts_the_repair_of_its_function(make_sharded, shards):
     sharded = make_sharded(shards, proxy=True, fsync="no", maxmemory="1mb")
     with redis.Redis(port=sharded.proxy_ports[0][0]) as db:

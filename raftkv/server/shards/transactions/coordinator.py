@@ -535,6 +535,10 @@ class TransactionCoordinator:
         except RaftKVError as error:
             if is_unsupported(error):
                 raise too_old(shard) from None
+            if (
+                "slots are moving" in error.message and self._view.directory.autopilot
+            ):  # no client can foresee its plans
+                raise RetryError(error.message) from None
             if not error.definite:
                 attempt.timeouts.on_unanswered(attempt.transaction)
                 self.latency.silent.add(shard)

@@ -10,6 +10,7 @@ from raftkv.server.shards.messages import LOAD
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V10
 from tests.unit.server.shards.harness import World
+from tests.unit.server.shards.twin_world import run
 
 ON = SetAutopilot(enabled=True, interval_s=1)
 KEYS = [b"key:%d" % number for number in range(200)]
@@ -194,3 +195,17 @@ def test_shard_0_needs_version_11():
     world.add(1)
     with pytest.raises(RaftKVError, match="needs cluster version 11"):
         world.change(ON)
+
+
+def test_branch_commands_wait_for_a_plan():
+    world = skewed()
+    world.change(ON)
+    world.until(lambda: world[0].machine.keyspace.rebalancing)
+    assert run(world, ["BRANCH.CREATE", "b"]) == 15
+    assert world[1].keys()
+
+
+def test_a_branch_command_does_not_wait_beyond_its_timeout():
+    error = run(stalled(), ["BRANCH.CREATE", "b"], timeout_s=2)
+    assert (error.code, error.definite) == ("TRYAGAIN", True)
+    assert "slots are moving" in error.message
