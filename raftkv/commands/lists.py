@@ -241,12 +241,12 @@ def lrange(ctx: Context, argv: Argv) -> Reply:
 
 def require_range(ctx: Context, items: ListValue, start: int, stop: int, each: int = ELEMENT_BYTES) -> None:
     """Call this before a command takes a range of a list into memory. Raises LimitError."""
-    if stop - start > 1 and may_be_paged(ctx):
+    if ctx.keyspace.job_limits is not None and stop - start > 1 and may_be_paged(ctx):
         ctx.require_elements(stop - start, each)
         if size := reply_bytes(items.bytes_between(start, stop)):
             ctx.require_memory(size + (stop - start) * each)
             ctx.expect(size // 8)
-    else:
+    elif stop - start > UNCHECKED_ELEMENTS_MAX:
         ctx.require_elements(stop - start, each, of=(items,))
 
 

@@ -19,6 +19,8 @@ _LENGTH_BYTES: Final = 4
 """What a packed list takes for its count, and for the length of each element."""
 _PAGE_LENGTH_MAX: Final = 4096
 _BATCH_PAGES: Final = 16
+_POPPED_PAGES_MAX: Final = 8
+_PAGES_PER_POPPED: Final = 512
 _INDEX_BYTES: Final = 16
 _SOLE_REFERENCES: Final = 2
 """Those of an attribute, and of the argument of ``getrefcount``."""
@@ -169,21 +171,29 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
 
     def popleft(self) -> bytes:
         if self._pages and not self.head:
-            self._load_first()
+            self._load_first(self._pages_to_pop(self._pages[:_POPPED_PAGES_MAX]))
         return (self.head or self.tail).popleft()
 
     def pop(self) -> bytes:
         if self._pages and not self.tail:
-            self._load_last()
+            self._load_last(self._pages_to_pop(self._pages[-_POPPED_PAGES_MAX:]))
         return (self.tail or self.head).pop()
 
-    def _load_first(self) -> None:
-        self.head.extend(unpack_parts(self._pages[0].read())[0])
-        self._splice(0, 1, [], [])
+    def _pages_to_pop(self, nearest: list[Page]) -> int:
+        """Return how many pages to load at an end. Each load shifts the others, so a longer list takes more at once."""
+        if self._before is not None or sum([len(page.record) for page in nearest]) > 2 * PAGE_BYTES * len(nearest):
+            return 1
+        return min(1 + len(self._pages) // _PAGES_PER_POPPED, len(nearest))
 
-    def _load_last(self) -> None:
-        self.tail.extendleft(reversed(unpack_parts(self._pages[-1].read())[0]))
-        self._splice(len(self._pages) - 1, len(self._pages), [], [])
+    def _load_first(self, count: int = 1) -> None:
+        for record in read_pages(self._pages[:count]):
+            self.head.extend(unpack_parts(record)[0])
+        self._splice(0, count, [], [])
+
+    def _load_last(self, count: int = 1) -> None:
+        for record in read_pages(self._pages[-count:][::-1]):
+            self.tail.extendleft(reversed(unpack_parts(record)[0]))
+        self._splice(len(self._pages) - count, len(self._pages), [], [])
 
     def trim(self, start: int, stop: int, /) -> None:
         if self._pages and (number := self._number_at(stop)) < len(self._pages):

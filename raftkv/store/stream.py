@@ -253,8 +253,9 @@ class Stream:
 
     def first_ids(self, count: int) -> list[Id]:
         """Return the ``first`` of each of the oldest ``count`` blocks."""
-        numbers = range(self._gap, len(self.blocks))[:count]
-        blocks = map(self.block_at, numbers) if self._paged.blocks else self.blocks[numbers.start : numbers.stop]
+        blocks: Iterable[Stored] = self.blocks[self._gap : self._gap + count]
+        if self._paged.blocks:
+            blocks = map(self.block_at, range(self._gap, len(self.blocks))[:count])
         return [block.first for block in blocks]
 
     def block_at(self, number: int) -> AnyBlock:
@@ -506,18 +507,26 @@ class Stream:
     @property
     def first_entry_id(self) -> Id:
         """The ID of the oldest entry, or ID_MIN if the stream is empty."""
-        for number in range(self._gap, len(self.blocks)):
+        number = self._gap
+        while number < len(self.blocks):
             block = self.blocks[number]
-            if block.live and (type(block) is not PagedBlocks or (block := self.block_at(number)).live):
+            if type(block) is PagedBlocks:
+                block = self.block_at(number)
+            if block.live:
                 return block.oldest
+            number += 1
         return ID_MIN
 
     @property
     def last_entry_id(self) -> Id:
         """The ID of the newest entry, or ID_MIN if the stream is empty."""
-        for number in range(len(self.blocks) - 1, self._gap - 1, -1):
-            if (block := self.block_at(number)).live:
-                return block.readable().id_at(block.live - 1)
+        number = len(self.blocks)
+        while number > self._gap:
+            block = self.blocks[number := number - 1]
+            if type(block) is PagedBlocks:
+                block = self.block_at(number)
+            if live := block.live:
+                return block.readable().id_at(live - 1)
         return ID_MIN
 
     def has_deleted_from(self, entry_id: Id) -> bool:
@@ -662,7 +671,8 @@ class Stream:
         """Return where the whole blocks that a trim removes end, and their number of entries. Pages are passed unread."""
         if self._paged.blocks and excess > 0:
             self._load_first_page()
-        blocks, most, gone, removed = self.blocks, min(excess, limit or excess), self._gap, 0
+        blocks, gone, removed = self.blocks, self._gap, 0
+        most = limit if limit and limit < excess else excess
         while gone < len(blocks) and removed < excess:
             block = blocks[gone]
             if type(block) is PagedBlocks:

@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from functools import lru_cache
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 import msgspec
 
@@ -279,6 +279,7 @@ def _signed(number: int) -> int:
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
 
 
+@final
 class PagedBlocks(NamedTuple):
     """Consecutive blocks in a page (:mod:`raftkv.store.pages`). It is in the stream's list once for each of them."""
 

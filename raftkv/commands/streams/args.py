@@ -126,7 +126,7 @@ class TrimOptions:
 
     def admit(self, ctx: Context, stream: Stream, added: int = 0) -> None:
         """Raise LimitError if a trim after ``added`` more entries would read too much. KEEPREF drops pages unread."""
-        if self.strategy and self.policy in {DELREF, ACKED} and (budget := scan_budget(ctx)) is not None:
+        if (budget := scan_budget(ctx)) is not None and self.strategy and self.policy in {DELREF, ACKED}:
             self._trim_with_groups(stream, self.max_length - added, budget.examine)
 
     def _trim_with_groups(

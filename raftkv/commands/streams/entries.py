@@ -49,6 +49,8 @@ def _trim_cost(steps: int, per_entry: int) -> Cost:
 
 def entries_bytes(ctx: Context, stream: Stream, low: Id, high: Id, count: int | None, *, reverse: bool = False) -> int:
     """Estimate the memory of a reply with up to ``count`` entries of a range."""
+    if count and count <= BLOCK_ENTRIES and ctx.keyspace.job_limits is None:  # this case only saves calls
+        return 0
     size = (
         reply_bytes(stream.bytes_between(low, high, count, reverse=reverse)) if count != 1 and may_be_paged(ctx) else 0
     )
@@ -119,7 +121,7 @@ def xadd(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("Elements are too large to be stored")
     if stream is None:
         stream = create_stream(ctx, argv[1])
-    elif trim.policy:
+    elif trim.policy and ctx.keyspace.job_limits is not None:
         trim.admit(ctx, stream, 1)
     _append(ctx, stream, entry_id, fields)
     trim(ctx, stream)
@@ -179,7 +181,8 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
         return []
     if count == 0:
         return NIL_ARRAY
-    require_reply(ctx, entries_bytes(ctx, stream, low, high, count, reverse=reverse))
+    if size := entries_bytes(ctx, stream, low, high, count, reverse=reverse):
+        require_reply(ctx, size)
     return stream.replies_between(low, high, count, reverse=reverse)
 
 
@@ -251,7 +254,7 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
     if stream is None:
         return 0
-    if trim.policy:
+    if trim.policy and ctx.keyspace.job_limits is not None:
         trim.admit(ctx, stream)
     if removed := trim(ctx, stream):
         ctx.db.touch(argv[1])

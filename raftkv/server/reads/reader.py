@@ -379,7 +379,8 @@ class Reader:
             return batch, 0
         if len(replies) < len(batch.rows) and (cold is None or cold.has_values(batch, len(replies))):
             pages: dict[int, ColdValue] = {}
-            missed += self._add_general_rows(context, batch, replies, cold and cold.deferring_pager(), pages)
+            pager = None if cold is None else cold.deferring_pager()
+            missed += self._add_general_rows(context, batch, replies, pager, pages)
             if cold is not None and pages:
                 cold.hold_for_pages(batch.select([*pages]), [*pages.values()], self._rerun(started, now_ms))
                 batch = batch.select([row for row in range(len(batch.rows)) if row not in pages])

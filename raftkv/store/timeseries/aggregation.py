@@ -120,7 +120,9 @@ def _time_weighted(points: Items[Sample], before: Sample | None, after: Sample |
         tail.append(last := (stop, _interpolate(last, after, stop)))
     if first[0] == last[0]:
         return first[1]
-    areas = _areas(pairwise(head + points + tail)) if type(points) is list else _areas_in_batches(head, points, tail)
+    areas = (
+        _areas(pairwise(head + points + tail)) if isinstance(points, list) else _areas_in_batches(head, points, tail)
+    )
     return _total(areas) / (last[0] - first[0])
 
 

@@ -289,6 +289,18 @@ def test_a_value_that_a_branch_and_its_parent_both_count_is_spilled_once(kind):
     assert digest_of(keyspace) == before
 
 
+@pytest.mark.parametrize(("side", "step"), [("L", 1), ("R", -1)])
+def test_a_long_queue_loads_several_pages_at_once(side, step):
+    node, store, elements = Node(), ColdStore(MemoryEngine()), [b"%d" % at for at in range(3000)]
+    store.pager.page_bytes = 8
+    node.send([[b"RPUSH", b"k", *elements]])
+    while node.machine.keyspace.databases[0].page_out(store, b"k", MIB):
+        store.pager.flush()
+    assert node.send([f"{side}POP k"] * 2) == elements[::step][:2]
+    assert store.reads == 3
+    assert node.send([f"{side}POP k"] * 2999) == [*elements[::step][2:], None]
+
+
 def test_short_lists_of_long_elements_leave_nothing_pinned():
     node = Node(FixedTier(ColdStore(MemoryEngine()), MIB))
     keys = [b"%d" % number for number in range(10)]
