@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import count
-from threading import get_ident
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from weakref import WeakValueDictionary, ref
 
@@ -66,7 +65,7 @@ class Pageable(Protocol):
 
 
 class PageMiss(BaseException):
-    """Unwinds a read that can run again once a record has been fetched. See :attr:`Pager.deferring_thread`."""
+    """Unwinds a read that can run again once a record has been fetched. See :attr:`Pager.defers`."""
 
     def __init__(self, stub: ColdValue) -> None:
         self.stub = stub
@@ -96,7 +95,7 @@ class Page:
             return stub
         if (fetched := self.pager.fetched.get(stub)) is not None:
             return fetched
-        if self.pager.deferring_thread == get_ident() and stub.size <= _DECODED_BYTES_MAX:
+        if self.pager.defers and stub.size <= _DECODED_BYTES_MAX:
             raise PageMiss(stub)
         return self._store.read((stub,))[0]
 
@@ -124,8 +123,8 @@ class Pager:
         self.resident_bytes = 0
         """The size of the others. They wait for :meth:`flush`, or hold an element that is too large to move."""
         self.decoded: deque[ref[Page]] = deque()
-        self.deferring_thread: int | None = None
-        """Set while a thread runs a read outside the log that gets :class:`PageMiss` instead of waiting for the disk."""
+        self.defers = False
+        """Set while a read outside the log runs that gets :class:`PageMiss` instead of waiting for the disk."""
         self.fetched: Mapping[ColdValue, bytes] = {}
         """The records of such reads, while they run again."""
         self._unwritten: WeakValueDictionary[int, Page] = WeakValueDictionary()

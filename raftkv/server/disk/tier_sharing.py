@@ -28,7 +28,7 @@ def share_with_children(store: ColdStore, engine: RocksEngine) -> Callable[[], N
         def enter_child() -> None:
             # This closure keeps the inherited engine alive. Finalizing it would wait for threads that do not exist.
             store.engine, store.read_ahead = channel, channel.read_ahead
-            store.pager.deferring_thread = None  # a child can wait
+            store.pager.defers = False  # a child can wait
             store.on_failure = partial(_exit_child, channel)
 
         return forked.Loan(channel.connection.fileno(), enter_child, channel.connection.close)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from random import Random
-from threading import get_ident
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
@@ -410,7 +409,7 @@ class Reader:
         def run() -> EncodedReplies:
             parsed = parse_short(raw, count)
             if pager is not None and count == 1 and parsed and _has_one_key(parsed[0][0]):
-                pager.deferring_thread = get_ident()
+                pager.defers = True
             return machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
 
         while (row := len(replies) + len(pages)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
@@ -434,7 +433,7 @@ class Reader:
                 result = encode_replies(parse_commands(raw), [InternalError()] * count, batch.proto, room)
             finally:
                 if pager is not None:
-                    pager.deferring_thread = None
+                    pager.defers = False
             if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
                 _discard_effects(context)
                 break

@@ -388,7 +388,7 @@ def test_rows_wait_for_their_pages_while_the_others_are_answered(paged):
     assert [client.got for client in clients[1:]] == [[encode(reply, 2)] for reply in expected]
     assert (paged.store.reads, paged.prefetcher.hits, paged.prefetcher.misses) == (73, 2, 73)
     assert sum(count for count, _ in paged.counted) == len(lines)
-    assert (paged.store.pager.deferring_thread, paged.store.pager.fetched) == (None, {})
+    assert (paged.store.pager.defers, paged.store.pager.fetched) == (False, {})
 
 
 @pytest.mark.parametrize(
