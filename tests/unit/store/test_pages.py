@@ -554,19 +554,27 @@ def test_a_branch_does_not_pay_for_the_pages_that_it_shares(kind):
     for one in (node, plain):
         with_branches(one, 2)
         assert "OOM" in str(one.send([EDITS[kind], "SELECT 2", EDITS[kind]], TXN, 1))
-        for database in (0, 1, 2):  # the parent has no reservation
-            assert not isinstance(one.send([EDITS[kind]], database=database)[0], CommandError)
+        for database, group in (0, PLAIN), (1, PLAIN), (2, TXN):  # the parent has no reservation
+            assert not isinstance(one.send([EDITS[kind]], group, database)[0], CommandError)
     assert digest_of(node.machine.keyspace) == digest_of(plain.machine.keyspace)
 
 
-def test_the_tier_makes_room_between_the_copies_of_one_entry():
-    node = Node(FixedTier(ColdStore(MemoryEngine()), 3 * MIB), 24 * MIB)
+def test_the_tier_makes_room_between_the_copies_of_one_entry(monkeypatch):
+    tier, sizes = FixedTier(ColdStore(MemoryEngine()), 3 * MIB), []
+    node, make_room = Node(tier, 24 * MIB), tier.after_entry
     node.run_fast([f"RPUSH k {'x' * 200}"] * 12_000)
-    with_branches(node, 12)
-    edits = [call for number in range(1, 13) for call in (f"SELECT {number}", "LPOP k")]
-    replies, peak = with_peak(lambda: node.send(edits))
-    assert replies[1::2] == [b"x" * 200] * 12
-    assert peak < 8 * MIB + sum(map(len, node.machine.tier.store.engine.records.values()))
+    with_branches(node, 5).machine.spills = True
+
+    def after_entry(machine):
+        values = {id(value): value for database in machine.keyspace.databases if (value := database.stored(b"k"))}
+        sizes.append(sum([value.memory(0) - paged_bytes(value) for value in values.values()]))
+        make_room(machine)
+
+    monkeypatch.setattr(tier, "after_entry", after_entry)
+    pop, index = encode_commands([[b"LPOP", b"k"]]), node.machine.index + 1
+    groups = [encode_group(Group(PLAIN, number, 1, pop)) for number in range(1, 6)]
+    assert node.machine.apply(index, header(index, LATEST) + b"".join(groups)) == [[b"x" * 200]] * 5
+    assert 4 * MIB < max(sizes) < 7 * MIB
 
 
 @pytest.mark.parametrize(
