@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from random import Random
-from threading import get_ident
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
@@ -379,7 +378,8 @@ class Reader:
             return batch, 0
         if len(replies) < len(batch.rows) and (cold is None or cold.has_values(batch, len(replies))):
             pages: dict[int, ColdValue] = {}
-            missed += self._add_general_rows(context, batch, replies, cold and cold.deferring_pager(), pages)
+            pager = None if cold is None else cold.deferring_pager()
+            missed += self._add_general_rows(context, batch, replies, pager, pages)
             if cold is not None and pages:
                 cold.hold_for_pages(batch.select([*pages]), [*pages.values()], self._rerun(started, now_ms))
                 batch = batch.select([row for row in range(len(batch.rows)) if row not in pages])
@@ -409,7 +409,7 @@ class Reader:
         def run() -> EncodedReplies:
             parsed = parse_short(raw, count)
             if pager is not None and count == 1 and parsed and _has_one_key(parsed[0][0]):
-                pager.deferring_thread = get_ident()
+                pager.defers = True
             return machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
 
         while (row := len(replies) + len(pages)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
@@ -433,7 +433,7 @@ class Reader:
                 result = encode_replies(parse_commands(raw), [InternalError()] * count, batch.proto, room)
             finally:
                 if pager is not None:
-                    pager.deferring_thread = None
+                    pager.defers = False
             if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
                 _discard_effects(context)
                 break
