@@ -124,6 +124,8 @@ PLACED_KEYS: Final = since(V11)
 """An operator may place a key prefix or a database on one shard."""
 BALANCING: Final = since(V11)
 """The shard directory holds the settings of automatic balancing."""
+SPREAD_EVENTUAL: Final = since(V11)
+"""The keys of an eventual database may be on all shards."""
 PORTABLE_ARITHMETIC: Final = since(V11)
 """Scripts give the same results on every processor and with every C library."""
 RUNNING_HASH: Final = since(V11)

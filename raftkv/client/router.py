@@ -128,7 +128,7 @@ class Router:
 
     def owner(self, request: Request) -> Shard:
         """Return the shard that serves ``request`` according to the map."""
-        if self._is_eventual(request):
+        if self._is_eventual(request) and not self._topology.is_spread:
             return self._topology.first
         if len(slots := request.slots) == 1:
             return self._topology.owner(*slots)
@@ -147,7 +147,7 @@ class Router:
         """
         finds_keys = request.finds_keys and self._topology.has_transactions and not self._is_eventual(request)
         is_coordinated = request.crosses_slots or (finds_keys and not request.is_script)
-        if is_coordinated and not request.in_doubt and not self._is_eventual(request):
+        if is_coordinated and not request.in_doubt and (self._topology.is_spread or not self._is_eventual(request)):
             request.whole_keyspace = True
         request.is_strict = finds_keys and request.is_script and self._topology.orders_pipelines
         return request.spans_shards or request.whole_keyspace or request.crosses_slots or finds_keys
@@ -242,9 +242,12 @@ class Router:
 
     # ---------------------------------------------------------------- commands that span shards
     def _span(self, request: Request) -> Flow:
-        if self._is_eventual(request) and (request.atomic or full_name(request.commands[0]) not in KILLS):
+        is_eventual = self._is_eventual(request)
+        if is_eventual and request.atomic and self._topology.is_spread:
+            request.reject(CrossSlotError("a transaction in a spread eventual database must stay in one slot"))
+        elif is_eventual and (request.atomic or not (self._topology.is_spread or _is_for_every_database(request))):
             request.spans_shards = False
-        elif request.atomic or request.commands[0][0].upper() in WRITE_ALL_SHARDS:
+        elif not is_eventual and (request.atomic or request.commands[0][0].upper() in WRITE_ALL_SHARDS):
             yield from self._span_atomically(request)
         else:
             reply = yield from self._ask_any_shard(request.commands[0], request.kind)
@@ -299,6 +302,10 @@ class Router:
 
     def _gather(self, request: Request) -> Generator[Effect, Outcome, object]:
         return gather(request, self._topology, self._rng, self._send, self.refresh, self._backoff_s)
+
+
+def _is_for_every_database(request: Request) -> bool:
+    return full_name(request.commands[0]) in {*KILLS, b"FLUSHALL"}
 
 
 def plain_owner(topology: Topology, request: Request) -> Shard | None:

@@ -57,7 +57,9 @@ class Topology:
         self.sharded = False
         self.is_unsharded_again = False
         self.eventual = False
-        """Whether the client's database is eventual, and therefore lives on shard 0."""
+        """Whether the client's database is eventual."""
+        self.is_spread = False
+        """Whether its keys are then on the owners of their slots, and not all on shard 0."""
         self.placed: PlacedPrefixes = ()
         """The placement rules of the client's database."""
         self.slot_of = slot_function(self.placed)
@@ -173,15 +175,16 @@ class Topology:
                 if is_first or not set(addresses) <= set(shard.nodes.known):
                     shard.nodes = nodes
                 shard.retired, shard.has_slots = shard.retired or bool(retired), number in numbers
-            self.shards, self.eventual = shards, bool(reply[b"eventual"])
+            self.shards, self.is_spread = shards, bool(reply.get(b"spread"))
+            self.eventual = self.is_spread or bool(reply[b"eventual"])
             if (placed := tuple(map(tuple, reply.get(b"placed", ())))) != self.placed:
                 self.placed, self.slot_of = placed, slot_function(placed)
             self.orders_pipelines = bool(reply.get(b"orders_pipelines"))
             self.is_unsharded_again = not reply.get(b"sharded", 1)
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)
-                if self.eventual and self.home is self.first and address:  # any node accepts writes, so stay there
-                    self.first.nodes.set_leader(address)
+                if self.eventual and (self.is_spread or self.home is self.first) and address:
+                    self.home.nodes.set_leader(address)  # any node accepts writes, so stay there
             if self.home.retired:
                 self.home = self.first
             if shards.keys() >= numbers:

@@ -41,7 +41,8 @@ def guarded_handler(command: _Declared) -> Handler:
 
     @wraps(handler)
     def guarded(ctx: Any, argv: list[bytes]) -> Reply:
-        if ctx.keyspace.slot_states is not None and not (
+        is_shard = ctx.keyspace.slot_states is not None and not (ctx.keyspace.local and ctx.db.eventual)
+        if is_shard and not (
             deletes_documents(command, argv) and not ctx.in_script and may_redefine_indexes(ctx)
         ):
             _refuse_on_shard(ctx, command)

@@ -46,7 +46,7 @@ class Route(Enum):
     SCRIPT_CACHE = auto()
     """It looks for scripts, which any shard may have cached (:mod:`raftkv.server.catalog.scripts`)."""
     EVENTUAL = auto()
-    """It goes to the shard that holds the eventual databases."""
+    """It goes to the shard that holds the eventual database, or its key there."""
     WRAPPED = auto()
     """It goes where the command that it wraps goes."""
     REFUSED = auto()

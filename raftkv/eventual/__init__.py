@@ -19,7 +19,8 @@ Modules, from the lowest layer up:
 * ``quarantine``: keys that an unexpected exception has made unusable on this node;
 * ``chunks``, ``merging``: a full sync in bounded steps, at the sender and at the receiver;
 * ``retention``: garbage collection of expired keys and tombstones, including while a member is absent;
-* ``messages``, ``backlog``, ``replication``: the replication and anti-entropy protocol between members.
+* ``messages``, ``backlog``, ``replication``: the replication and anti-entropy protocol between members;
+* ``held_slots``: in a sharded cluster, the slots that this member serves, and the keys that move with them.
 
 The package does no I/O: the clock, the network and the log are passed in as callables.
 """

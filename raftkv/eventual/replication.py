@@ -126,6 +126,15 @@ class EventualReplicator:
         for peer in self.peers.values():
             peer.credit.operations -= len(records)
 
+    def adopt(self, raws: list[bytes]) -> None:
+        """Apply and log operations that each member gets from the Raft log, and relay them to those that do not."""
+        while self._merge is not None:
+            self._continue_merge()
+        operations = zip(map(_operation, raws), raws, strict=True)
+        if records := [(item.target_stripe, item.stamp, raw) for item, raw in operations if self.store.receive(item)]:
+            self.backlog.add(records)
+            self._journal([raw for _, _, raw in records])
+
     def must_wait(self, now: float) -> bool:
         """Return whether clients' writes must wait for a slower peer. If so, ask again after the next :meth:`step`."""
         head, limit = self.backlog.head, min(self.limits.drain_threshold, self.backlog.room // BACKLOG_FACTOR)

@@ -8,6 +8,7 @@ from typing import Final
 from raftkv.commands import atomicity
 from raftkv.commands.registry import TABLE, Argv, Command, Context, lookup
 from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
+from raftkv.commands.slots import check_flush
 from raftkv.commands.traits import Removes, always, never
 from raftkv.errors import CommandError, InternalError, LimitError, RaftKVError, RefusedError, UnknownOutcomeError
 from raftkv.eventual.batch_memory import BatchMemory
@@ -143,6 +144,11 @@ class EventualRunner(Runner):
 
     def run_transaction(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | RaftKVError:
         """Run the commands of MULTI/EXEC and return their replies, or EXECABORT if one of them is refused."""
+        if self.guard is not None:
+            try:
+                self.guard.check_transaction(context, commands, ())
+            except CommandError as error:
+                return error.with_traceback(None)
         captured, self._running = len(self._operations), True
         self.growth.begin_transaction(context)
         try:
@@ -239,6 +245,8 @@ class EventualRunner(Runner):
         try:
             command = lookup(argv)
             refusal = _refusal(command, argv, context.db_index, strict=self._strict)
+            if command.removes is Removes.ALL_DATABASES:  # the selected database may have no guard
+                check_flush(context.keyspace, command, "TRYAGAIN")
         except CommandError as error:
             return error
         if command.group in NOT_EVENTUAL_GROUPS:

@@ -72,7 +72,7 @@ class EventualPlaceholder(Database):
 
 
 class RemoteDatabase(EventualPlaceholder):
-    """Stands in for an eventual database on a shard other than shard 0, where all of its keys are."""
+    """Stands in for an eventual database on a shard other than shard 0. Only a spread database has keys there."""
 
     __slots__ = ()
 
@@ -86,6 +86,15 @@ class RemoteDatabase(EventualPlaceholder):
 
     def get(self, _key: bytes) -> Any:
         raise self.refusal()
+
+
+class ReservedDatabase(EventualPlaceholder):
+    """Stands in for an empty database while the shards agree to make it eventual."""
+
+    __slots__ = ()
+
+    def get(self, _key: bytes) -> Any:
+        raise LimitError("this database is becoming eventual; nothing was done, try again", code="TRYAGAIN")
 
 
 def modes_group(databases: Iterable[int]) -> Group:
@@ -105,6 +114,20 @@ def check(commands: Sequence[Argv], database_count: int) -> list[int]:
     return numbers
 
 
+def check_unused(keyspace: Keyspace, number: int) -> None:
+    """Raise CommandError if anything on this shard keeps a database from becoming eventual."""
+    if number < len(keyspace.databases):
+        _check_empty(keyspace, number)
+        if keyspace.databases[number].collections is not None:
+            raise CommandError(f"database {number} has JSON or search indexes; drop them first")
+
+
+def _check_empty(keyspace: Keyspace, number: int) -> None:
+    if keyspace.databases[number].size:
+        raise CommandError(f"database {number} holds keys: only an empty one can become eventual")
+    check_may_become_eventual(keyspace, number)
+
+
 def make_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[int]) -> tuple[int, ...]:
     """Make the ``wanted`` databases eventually consistent, and return the numbers of all databases that now are.
 
@@ -117,9 +140,7 @@ def make_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[i
             f"database {new[0]} cannot become eventual in a sharded cluster: any shard may hold its keys"
         )
     for number in new:
-        if keyspace.databases[number].size:
-            raise CommandError(f"database {number} holds keys: only an empty one can become eventual")
-        check_may_become_eventual(keyspace, number)
+        _check_empty(keyspace, number)
     for number in new:
         keyspace.databases[number] = EventualPlaceholder(keyspace)
     return tuple(sorted({*known, *new}))

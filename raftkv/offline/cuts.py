@@ -41,6 +41,8 @@ class Progress(NamedTuple):
     """The newest committed move to each target, as far as a replay has seen."""
     placed: Adopt = Adopt(0, ())
     """The placement rules, and their revision."""
+    spread_steps: int = 0
+    """Rises whenever an eventual database begins or ends to be spread."""
 
 
 def progress_of(machine: StateMachine, given: Mapping[int, Move] | None = None) -> Progress:
@@ -60,6 +62,7 @@ def progress_of(machine: StateMachine, given: Mapping[int, Move] | None = None) 
         {source: (item.move, len(item.parts)) for source, item in shards.incoming.items()},
         given or {},
         Adopt(machine.placing.revision, machine.keyspace.placement.rules),
+        len(shards.directory.by_slot) + len(shards.directory.spread or ()),
     )
 
 
@@ -76,7 +79,7 @@ class Conflict(NamedTuple):
             return (
                 f"shard {self.ahead} holds at least {self.transactions:,} transaction(s) that shard {self.behind} lacks"
             )
-        return f"slots moved between shards {self.ahead} and {self.behind}, or placement rules changed, after the point of shard {self.behind}"
+        return f"slots moved between shards {self.ahead} and {self.behind}, or placement rules or eventual databases changed, after the point of shard {self.behind}"
 
 
 def parts_to_commit(cut: Mapping[int, Progress], number: int) -> list[TransactionId]:
@@ -97,6 +100,8 @@ def conflicts(cut: Mapping[int, Progress]) -> Iterator[Conflict]:
             if committed_sum.contradicts(decided_sum):  # no earlier point of the decider has what it lacks
                 yield Conflict(other, one, 1)
         if ours.placed.rules != theirs.placed.rules and ours.placed.revision >= theirs.placed.revision:
+            yield Conflict(one, other)
+        if ours.spread_steps > theirs.spread_steps:
             yield Conflict(one, other)
         # Slots that were still in use at the source's point bring the effects of its later transactions with them.
         received, staged = theirs.incoming.get(one, (0, 0))

@@ -104,6 +104,8 @@ class RestoredState:
     """Caveats about this state to show to the user."""
     eventual: Store | None = None
     """The eventual databases of a stopped node or a backup. :mod:`.eventual_restore` adds those of an archive."""
+    moved_operations: list[bytes] = field(default_factory=list)
+    """The eventual keys of the moves that the restore has finished."""
     eventual_id: str = ""
     """Identifies the backup that the eventual databases came from, or their time in an archive."""
     eventual_ms: int = 0

@@ -21,7 +21,7 @@ from raftkv.errors import RaftKVError
 from raftkv.offline.backup import format_timestamp, info
 from raftkv.offline.combine import LOOKBACK_MS, Combination, UnfitSourcesError, combine
 from raftkv.offline.histories import AmbiguousError, Warn
-from raftkv.offline.manifest import MANIFEST, Manifest, decode_manifest, encode_manifest, read_manifest
+from raftkv.offline.manifest import MANIFEST, Manifest, decode_manifest, encode_manifest, read_manifest, shard_file
 from raftkv.offline.points import Replay, RestoredState, RestoreTarget, add_eventual, from_archive
 from raftkv.offline.repository import Group
 from raftkv.offline.restorable import StoredCluster, backup_file
@@ -297,11 +297,13 @@ def load_pinned(cluster: StoredCluster, pin: Pin) -> RestoredState:
 
 def add_latest_eventual(point: RestoredState, cluster: StoredCluster, pin: Pin, warn: Warn) -> None:
     """Give a state the eventual databases of the latest intact backup before it. Raises RaftKVError."""
+    shard = point.machine.shards.number or 0
     backups = [item for item in cluster.backups if item.record.stamp_ms <= pin.eventual_ms]
+    backups = [item for item in backups if not shard or cluster.storage.exists(join(item.path, shard_file(shard)))]
     while backups and point.missing_databases:
         backup = backups.pop()
         try:
-            add_eventual(point, backup_file(backup, 0), cluster.storage)
+            add_eventual(point, backup_file(backup, shard), cluster.storage)
         except RaftKVError as error:
             if not backups or not isinstance(error.__cause__, (CorruptionError, FileNotFoundError)):
                 raise RaftKVError(f"{error.message}; --no-eventual leaves the eventual databases empty") from error

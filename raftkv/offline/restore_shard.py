@@ -17,15 +17,24 @@ from msgspec.structs import replace
 from persistence.files import Files
 from persistence.storage import resolve
 from raftkv.errors import RaftKVError
+from raftkv.eventual.operations import decode_operation
 from raftkv.machine.batch import encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.machine.shards.transfer import drop_slots, extension_records, install_extensions, install_part, pack_slots
+from raftkv.machine.shards.transfer import (
+    drop_slots,
+    eventual_operations,
+    extension_records,
+    install_extensions,
+    install_part,
+    pack_slots,
+)
 from raftkv.offline.manifest import Manifest, Part, encode_manifest
 from raftkv.offline.points import RestoredState, load_point
 from raftkv.offline.restore import STATE_HASH_DIGITS
+from raftkv.store.slots import FOREIGN, SLOTS
 
 Layout: TypeAlias = Mapping[int, Mapping[str, str]]
 """The peer address of each member of each new shard."""
@@ -108,6 +117,22 @@ def load_source(folder: str | Path, part: Part, files: Files | None = None) -> R
     return point
 
 
+def settle_eventual(point: RestoredState) -> str:
+    """Add the eventual keys of the moves that :func:`settle` has closed. Return why keys may be missing, if they may."""
+    state, store = point.machine.shards, point.eventual
+    if store is None or state.number is None:
+        return ""
+    for operation in point.moved_operations:
+        store.receive(decode_operation(operation))
+    count = 0
+    for number in store.views.keys() & state.directory.by_slot:
+        states = state.eventual_states(number)
+        count += sum(
+            len(keys) for slot, keys in store.views[number].keys_by_slot(range(SLOTS)) if states[slot] == FOREIGN
+        )
+    return f"the slots of {count:,} key(s) moved near that point, so their new shard may lack them" if count else ""
+
+
 def settle(point: RestoredState, manifest: Manifest, part: Part, directory: Directory) -> None:
     """Close all moves, leave the shard with the keys of the slots that the manifest gives it, and set its directory."""
     machine = point.machine
@@ -120,11 +145,17 @@ def settle(point: RestoredState, manifest: Manifest, part: Part, directory: Dire
         for data in parts:
             install_part(machine, data, 0, machine.index)
         install_extensions(machine, extension_records(parts))
+        point.moved_operations += eventual_operations(parts)
+        if state.directory.spreads_keys:
+            state.spread_to = state.incoming[source].last + 1
     ranges = [SlotRange(first, last, item.number, 1) for item in manifest.shards for first, last in item.slots]
     for item in ranges:
         if item.shard != part.number:
             drop_slots(machine, range(item.first, item.last + 1))
-    state.directory = replace(directory, eventual=state.directory.eventual, placement=keyspace.placement.rules or UNSET)
+    old, rules = state.directory, keyspace.placement.rules or UNSET
+    state.directory = replace(
+        directory, eventual=old.eventual, placement=rules, spread=old.spread, spreading=old.spreading
+    )
     machine.placing.revision = 0
     state.map, state.outgoing, state.incoming = SlotMap(ranges), None, {}
     machine.catalog.forget_revision()

@@ -95,7 +95,7 @@ SERVER_MAY_IMPORT: Final = {
     "catalog": "runtime client_state shards access",
     "blocking": "runtime client_state writes",
     "memory": "runtime telemetry writes",
-    "eventual": "runtime telemetry client_state reads writes memory disk",
+    "eventual": "runtime telemetry client_state reads writes memory disk shards",
     "plugins": "runtime telemetry client_state writes reads access catalog shards",
     "context": "link_reports database_claims plugins tier catalog telemetry tls analytics faults client_state writes disk redis_replicas pubsub watch tracking access blocking memory eventual shards",
     "commands": "plugins telemetry analytics client_state disk pubsub watch access eventual context shards",

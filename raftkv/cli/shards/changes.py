@@ -124,6 +124,19 @@ class Changes:
                 )
             self._say("\n".join(render.rule_lines(done)) or "no keys are placed")
 
+    def make_eventual(self, database: int) -> None:
+        self._after_autopilot()
+        plan = self.admin.change("EVENTUAL", database, dry_run=self.dry_run)
+        self._plans.append(plan)
+        if self.dry_run:
+            self._say("dry run: nothing was changed")
+        elif (done := self._complete(plan)) is not None:
+            if {"database": database, "spread": True} not in done["eventual"]:
+                raise RaftKVError(
+                    f"the change was cancelled, or withdrawn because database {database} has come into use"
+                )
+            self._say(f"database {database} is eventual, and spread over all shards")
+
     def cancel(self) -> None:
         if not is_running(self.admin.status()):
             self._say("no plan is running")

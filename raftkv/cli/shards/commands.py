@@ -204,6 +204,17 @@ def _unplace(endpoint: Endpoint, prefixes: Prefixes = None, databases: Databases
     _change_rule(endpoint, prefixes, databases, None, options)
 
 
+@_with_options("dry_run", "wait", "wait_s", "as_json")
+def _eventual(
+    endpoint: Endpoint,
+    database: Annotated[int, typer.Argument(min=0, help="Number of the database.", show_default=False)],
+    **options: Any,
+) -> None:
+    """Make an empty database eventual on all shards, or spread one that is eventual on shard 0. This cannot be undone."""
+    with _changes(endpoint, **options) as changes:
+        changes.make_eventual(database)
+
+
 @_with_options("wait_s", "as_json")
 def _wait(endpoint: Endpoint, **options: Any) -> None:
     """Show the progress of the running plan until it is finished."""
@@ -234,5 +245,5 @@ def _autopilot(
         changes.autopilot(mode, *words)
 
 
-for _command in (_status, _add, _remove, _rebalance, _move, _place, _unplace, _wait, _cancel, _autopilot):
+for _command in (_status, _add, _remove, _rebalance, _move, _place, _unplace, _eventual, _wait, _cancel, _autopilot):
     app.command(_command.__name__.removeprefix("_"))(connects(_command, retries=True))

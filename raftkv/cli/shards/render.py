@@ -24,6 +24,10 @@ NOT_SHARDED: Final = "not sharded: one Raft group owns all slots. To add a shard
 def status_text(status: Json) -> str:
     """Format the output of ``raftkv shards status``."""
     notes = [*rule_lines(status), *(removal_advice(shard) for shard in status["shards"] if is_removed(shard))]
+    notes += [
+        f"database {item['database']} is eventual, on {'all shards' if item['spread'] else 'shard 0'}"
+        for item in status.get("eventual", ())  # older nodes report none
+    ]
     if not status["enabled"]:
         return "\n".join([NOT_SHARDED, *notes])
     notes += autopilot_lines(status)

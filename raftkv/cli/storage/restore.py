@@ -204,6 +204,10 @@ class _Job:
             self.warn(f"eventual databases ({numbers}) will be empty: {self.source} does not hold them")
         elif point.eventual is not None and archive is not None and not self.eventual_ms:
             self.warn("eventual databases are as of the backup: the archive does not continue them")
+        if self.layout:
+            from raftkv.offline.restore_shard import settle_eventual
+
+            self._report_shortfall(settle_eventual(point))
         return point
 
     def _eventual_archive(self, path: str) -> EventualArchive:
@@ -223,6 +227,9 @@ class _Job:
             wanted_ms = point.machine.stamp_ms
             self.warn(f"eventual databases go back to the time of entry {point.index}")
         self.eventual_ms, shortfall = add_archived(point, archive, wanted_ms, self.pin)
+        self._report_shortfall(shortfall)
+
+    def _report_shortfall(self, shortfall: str) -> None:
         if shortfall:
             self.lacks_eventual, text = True, f"eventual databases may lack writes: {shortfall}"
             if self.strict:
@@ -253,11 +260,17 @@ class _Job:
             point = load_pinned(cluster, pin)
         else:
             point, pin = search().load()
-        archive = self._eventual_archive(cluster.log(cluster.groups[0]))
-        pin = pin if token else structs.replace(pin, eventual_end_ms=archive.last_ms)
+        # A spread database is restored to one time on all shards, or keys that moved meanwhile would be missing.
+        state = point.machine.shards
+        numbers = {*self.layout} if state.directory.by_slot else set()
+        groups = {0: cluster.groups[0]} | {item.shard: item for item in cluster.groups[1:] if item.shard in numbers}
+        archives = {number: self._eventual_archive(cluster.log(group)) for number, group in groups.items()}
+        end_ms = min(item.last_ms for item in archives.values())
+        pin = pin if token else structs.replace(pin, eventual_end_ms=end_ms)
         self.source, self.pin, self.target = cluster.path, pin, replace(self.target, stamp_ms=pin.requested_ms)
         if eventual and point.missing_databases:
-            self._add_eventual(point, archive)
+            if (archive := archives.get(state.number or 0)) is not None:
+                self._add_eventual(point, archive)
             add_latest_eventual(point, cluster, pin, self.warn)
         return point
 

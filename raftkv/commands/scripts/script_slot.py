@@ -52,7 +52,7 @@ class ScriptSlot:
     def __init__(self) -> None:
         self._slots: list[int] = []
         self._database, self._slot_of = 0, Placement()[0]
-        self._via_proxy = self._may_refuse = self._is_hook = self._has_other_parts = False
+        self._via_proxy = self._may_refuse = self._is_hook = self._has_other_parts = self._is_eventual = False
         self.refused: int | None = None
         """The locked slot that the script has tried to use first. All its further calls fail."""
         self.left: str | None = None
@@ -67,6 +67,7 @@ class ScriptSlot:
         self.refused, states = None, self.states
         self._database, self._slot_of = ctx.db_index, ctx.keyspace.placement[ctx.db_index]  # SELECT keeps the slots
         self.left, self._is_hook, self._has_other_parts = None, is_hook, ctx.has_other_parts
+        self._is_eventual = ctx.keyspace.local and ctx.db.eventual
         for slot in self._slots:
             states[slot] = FOREIGN
         self._slots = [*map(self._slot_of, keys)]
@@ -111,13 +112,16 @@ class ScriptSlot:
         if is_outside and reads is None and _is_still_whole(keyspace, slots, version):
             return
         if is_outside or _sorts_by_other_slots(command, argv, keyspace.placement.prefixes_in(self._database), version):
-            remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
+            can_span = self._via_proxy and not self._is_eventual
+            remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if can_span else HASH_TAG_ADVICE
             raise self._leave(f"Script attempted to access keys that do not hash to the same slot; {remedy}", version)
 
     @versioned
     def final_reply(self, reply: Reply, _version: int) -> Reply:
         """Return the refusal of a script that has left its slots, even if it has caught the error."""
-        return reply if self.left is None else LimitError(self.left + _ROLLED_BACK)
+        if self.left is None:
+            return reply
+        return LimitError(self.left + (". The script was rolled back" if self._is_eventual else _ROLLED_BACK))
 
     @versioned
     def _leave(self, message: str, _version: int) -> LimitError:

@@ -19,6 +19,7 @@ SHARDS_MAX: Final = 1024
 ShardNumber: TypeAlias = Annotated[int, Meta(ge=0, lt=SHARDS_MAX)]
 Slot: TypeAlias = Annotated[int, Meta(ge=0, lt=SLOTS)]
 Natural: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 62)]
+DatabaseNumber: TypeAlias = Annotated[int, Meta(ge=0, lt=DATABASES_MAX)]
 ShardPhase: TypeAlias = Literal["joining", "active", "draining", "retired"]
 
 
@@ -89,14 +90,28 @@ class Directory(Struct, frozen=True):
     """Identifies the sharded cluster, so that a group cannot become a shard of two."""
     cancelled: bool = False
     """Whether the plan was stopped. It remains until every shard has closed its move."""
-    eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES_MAX)], ...] = ()
-    """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
+    eventual: tuple[DatabaseNumber, ...] = ()
+    """The eventual databases: those that shard 0 had when it was enlisted, and those in ``spread``."""
     placement: tuple[PlacementRule, ...] | UnsetType = UNSET
     """The final placement rules. This field and the next are not encoded while they are unset."""
     placing: tuple[PlacementRule, ...] | UnsetType = UNSET
     """The rules that shards are adopting: proposed ones, or else the final ones (:mod:`raftkv.server.shards.placer`)."""
     autopilot: Autopilot | UnsetType = UNSET
     """It is unset, and not encoded, while automatic balancing is off."""
+    spread: tuple[DatabaseNumber, ...] | UnsetType = UNSET
+    """The eventual databases whose keys are on the owners of their slots. The others are on shard 0."""
+    spreading: DatabaseNumber | UnsetType = UNSET
+    """The database that is to be in ``spread`` next (:mod:`raftkv.server.shards.eventual_databases`)."""
+
+    @property
+    def spreads_keys(self) -> bool:
+        """Whether shard 0 is handing an eventual database to the owners of its slots. Moves then carry only its keys."""
+        return self.spreading in self.eventual
+
+    @property
+    def by_slot(self) -> tuple[int, ...]:
+        """The eventual databases that any shard may have keys of."""
+        return (*(self.spread or ()), *(number for number in self.eventual if number == self.spreading))
 
     @property
     def is_automatic(self) -> bool:
@@ -110,8 +125,8 @@ class Directory(Struct, frozen=True):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a plan is in progress or a shard is joining."""
-        return bool(self.plan) or any(shard.state == "joining" for shard in self.shards)
+        """Whether a plan is in progress, a database is being spread or a shard is joining."""
+        return bool(self.plan) or self.spreading is not UNSET or any(shard.state == "joining" for shard in self.shards)
 
     def shard(self, number: int) -> Shard | None:
         """Return the shard with this number, if there is one."""

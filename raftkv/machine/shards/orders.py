@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
-from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
+from raftkv.machine.shards.directory import DatabaseNumber, Directory, Natural, ShardNumber, Slot
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.serialization import encode_msgpack
 
@@ -109,7 +109,15 @@ class Unshard(_Order, frozen=True):
     """Makes shard 0 an unsharded cluster again, once all others have retired. The result is 0 if it is not ready."""
 
 
-Order: TypeAlias = Enlist | Unshard | SetDirectory | Learn | Freeze | Stage | Give | Take | Abort | Discard | Done
+class Reserve(_Order, frozen=True):
+    """Keeps an empty database empty until the directory makes it eventual, or withdraws that proposal."""
+
+    database: DatabaseNumber
+
+
+Order: TypeAlias = (
+    Enlist | Unshard | Reserve | SetDirectory | Learn | Freeze | Stage | Give | Take | Abort | Discard | Done
+)
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 

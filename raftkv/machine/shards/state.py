@@ -4,6 +4,9 @@ A shard's own log is the only authority on what it owns. The source stops owning
 starts at ``Take``, which is sent only afterwards. So a slot never has two owners, and it has none only until ``Take``
 arrives. A source has one open move at a time, so an order with a newer id proves that the older moves are closed.
 
+While shard 0 spreads an eventual database, its moves carry only that database's keys, to the shards that own their slots
+already. They go in slot order, so that one number, ``spread_to``, says which slots have arrived.
+
 ``Unshard`` leaves shard 0 without a number, so that every feature takes it for an unsharded cluster. It keeps the
 directory and the epochs, for the retired shards and for the next shard that is added.
 """
@@ -11,7 +14,7 @@ directory and the epochs, for the retired shards and for the next shard that is 
 from __future__ import annotations
 
 from collections.abc import Callable, Sized
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Annotated, Final, Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -21,7 +24,7 @@ from raftkv.branches.shards import adopt_branches, moved_headers, placement_veto
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
 from raftkv.machine.blocked_clients import BlockedClients, node_of
-from raftkv.machine.modes import RemoteDatabase
+from raftkv.machine.modes import EventualPlaceholder, RemoteDatabase, ReservedDatabase, check_unused
 from raftkv.machine.runner import Runner
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
@@ -31,6 +34,7 @@ from raftkv.machine.shards.transfer import (
     SlotData,
     check_part,
     drop_slots,
+    eventual_operations,
     expire_slots,
     extension_records,
     install_extensions,
@@ -41,7 +45,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import check_may_shard, extensions_of
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.placement import Placement
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
 
@@ -98,7 +102,13 @@ class _Packed(msgspec.Struct, array_like=True):
     incoming: dict[ShardNumber, Incoming]
 
 
-_UNSHARDED: Final = _Packed(None, Directory(), [], 0, None, {})
+class _PackedSpreading(_Packed, array_like=True):
+    """The form that is written while ``spread_to`` is set. Either can be read as this one."""
+
+    spread_to: Annotated[int, msgspec.Meta(ge=0, le=SLOTS)] = 0
+
+
+_UNSHARDED: Final = _PackedSpreading(None, Directory(), [], 0, None, {})
 
 
 class Transactions(LockHolders, Protocol):
@@ -125,6 +135,7 @@ class Host(SlotData, Protocol):
     eventual: tuple[int, ...]
     stamp_ms: int
     expired_keys: int
+    on_modes: Callable[[], None]
 
     @property
     def transactions(self) -> Transactions: ...
@@ -141,6 +152,10 @@ def veto_as_shard(host: Host, number: int, _version: int) -> str | None:
     return host.sharding_veto() if number else placement_veto(host.keyspace)
 
 
+def _fill(states: bytearray, state: int, first: int, last: int) -> None:
+    states[first : last + 1] = bytes([state]) * (last + 1 - first)
+
+
 class ShardState:
     """Implements :class:`raftkv.machine.components.Component`. It is empty until the group becomes a shard."""
 
@@ -155,13 +170,18 @@ class ShardState:
         self.incoming: dict[int, Incoming] = {}
         self.last_move = 0
         """The id of the newest move from this shard."""
+        self.spread_to = 0
+        """The slots below this one are done with the directory's ``spreading``. All are once the database is reserved."""
         self._states = bytearray()
+        self._remote: set[int] = set()
         self.listeners: list[Callable[[], None]] = []
         """Called after every order, after a snapshot is loaded, and when :meth:`unconfirmed` may have changed. They must
         not change replicated state.
         """
         self.handover_listeners: list[Callable[[Handover], None]] = []
         """Called at ``Give``, before the keys are dropped, and at ``Take``, after they are installed."""
+        self.on_eventual_keys: Callable[[list[bytes]], None] = lambda _operations: None
+        """Called at ``Take``, before the slots are served. It must store the keys durably."""
 
     @property
     def directory_number(self) -> int | None:
@@ -183,7 +203,18 @@ class ShardState:
     @property
     def rebalancing(self) -> bool:
         """Whether keys may be on their way between shards."""
-        return bool(self.directory.plan or self.outgoing or any(item.parts for item in self.incoming.values()))
+        is_planned = self.directory.plan or self.directory.spreading is not msgspec.UNSET
+        return bool(is_planned or self.outgoing or any(item.parts for item in self.incoming.values()))
+
+    @property
+    def sends_database(self) -> bool:
+        """Whether this is shard 0, and its moves spread an eventual database."""
+        return self.number == 0 and self.directory.spreads_keys
+
+    @property
+    def slot_move(self) -> Move | None:
+        """The open move of this source, if it changes the owner of its slots."""
+        return None if self.sends_database else self.outgoing
 
     @property
     def is_valid(self) -> bool:
@@ -191,12 +222,31 @@ class ShardState:
         keyspace = self._host.keyspace
         return self.directory_number is None or keyspace.slot_states is not None or keyspace.was_sharded
 
-    def is_moving(self, slot: int) -> bool:
+    def is_moving(self, slot: int, database: int | None = None) -> bool:
         """Return whether the slot is part of an open move from or to this shard."""
+        if self.directory.spreads_keys and database != self.directory.spreading:
+            return False
         move = self.outgoing
         if move is not None and move.phase != "aborted" and move.first <= slot <= move.last:
             return True
         return any(item.parts and item.first <= slot <= item.last for item in self.incoming.values())
+
+    def is_left_on_shard_0(self, database: int, slot: int) -> bool:
+        """Return whether a slot of the database that is being spread has yet to reach its owner, as far as is known here."""
+        return database == self.directory.spreading and self.directory.spreads_keys and slot >= self.spread_to
+
+    def eventual_states(self, database: int) -> bytearray:
+        """Return the state of each slot in one of the directory's ``by_slot`` databases."""
+        states = bytearray([FOREIGN]) * SLOTS
+        for item in self.map.ranges():
+            if item.shard == self.number:
+                _fill(states, OWNED, item.first, item.last)
+        is_spreading, move = database == self.directory.spreading, self.outgoing
+        if is_spreading:
+            _fill(states, FOREIGN if self.number else OWNED, self.spread_to, SLOTS - 1)
+        if move is not None and move.phase == "frozen" and (is_spreading or self.slot_move):
+            _fill(states, FROZEN, move.first, move.last)
+        return states
 
     def unconfirmed(self, first: int | None = None, last: int = 0) -> list[str]:
         """Return the nodes that have yet to confirm that elements popped from these slots, by default the frozen ones,
@@ -226,6 +276,8 @@ class ShardState:
                 result = result if self._unshard(context.keyspace) else 0
             case orders.SetDirectory():
                 result = result if self._set_directory(context.keyspace, order.directory) else 0
+            case orders.Reserve():
+                self._reserve(context.keyspace, order.database)
             case orders.Learn():
                 self.map.merge(order.ranges, keep=self.directory_number)
             case orders.Freeze():
@@ -288,11 +340,27 @@ class ShardState:
             return False
         if ahead < 1 or (ahead > 1 and not self.number):
             return False
+        if self.number == 0 and self.outgoing is not None and directory.spreading != self.directory.spreading:
+            return False  # the move would change its meaning
         if self.number is None and len(directory.live_shards) > 1:
             self._become_shard(keyspace, 0, directory)
         else:
-            self.directory = replace(directory, eventual=self.directory.eventual)
+            self.spread_to = self.spread_to if directory.spreading == self.directory.spreading else 0
+            self.directory = replace(
+                directory, eventual=tuple(sorted({*self.directory.eventual, *(directory.spread or ())}))
+            )
+            if self.number is not None:
+                self._install_databases(keyspace)
         return True
+
+    def _reserve(self, keyspace: Keyspace, number: int) -> None:
+        if number != self.directory.spreading or self.directory.spreads_keys:
+            raise CommandError(f"shard {self.number} knows of no plan for database {number}", code="TRYAGAIN")
+        if not self.spread_to:
+            self._check_unlocked(0, SLOTS - 1)  # a prepared part must be able to commit
+            check_unused(keyspace, number)
+            self.spread_to = SLOTS
+            self._install_databases(keyspace)
 
     # ------------------------------------------------------------ the source of a move
     def _freeze(self, context: Context, order: orders.Freeze) -> int:
@@ -300,6 +368,24 @@ class ShardState:
             raise CommandError(f"move {self.outgoing.id} is still open")
         if self.number in {None, order.target} or self.directory.shard(order.target) is None:
             raise CommandError(f"shard {order.target} cannot receive slots from shard {self.number}")
+        if self.sends_database:
+            self._check_next_to_spread(order)
+        else:
+            self._check_movable(context, order)
+        # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
+        self.last_move = max(self.last_move + 1, context.now_ms)
+        self.outgoing = Move(self.last_move, order.first, order.last, order.target)
+        if self.slot_move:
+            self._set_state(FROZEN, order.first, order.last)
+            self._host.blocked.redirect(self.outgoing.slots)
+        return self.last_move
+
+    def _check_next_to_spread(self, order: orders.Freeze) -> None:
+        skipped = self.map.owners[self.spread_to : order.first]
+        if not self.spread_to <= order.first <= order.last or any(skipped):
+            raise CommandError(f"the slots {order.first}-{order.last} are not the next to be spread")
+
+    def _check_movable(self, context: Context, order: orders.Freeze) -> None:
         self._check_unlocked(order.first, order.last)
         if not self._all_are(OWNED, order.first, order.last):
             raise CommandError(f"shard {self.number} does not own the slots {order.first}-{order.last}")
@@ -312,12 +398,6 @@ class ShardState:
                     f"the {event} have left idempotency_window_s",
                     code="TRYAGAIN",
                 )
-        # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
-        self.last_move = max(self.last_move + 1, context.now_ms)
-        self.outgoing = Move(self.last_move, order.first, order.last, order.target)
-        self._set_state(FROZEN, order.first, order.last)
-        self._host.blocked.redirect(self.outgoing.slots)
-        return self.last_move
 
     def _open_move(self, move: int) -> Move:
         if self.outgoing is None or self.outgoing.id != move:
@@ -329,6 +409,9 @@ class ShardState:
         if move.phase == "aborted":
             raise CommandError(f"move {move.id} was aborted")
         if move.phase == "given":
+            return
+        if self.sends_database:
+            self.outgoing, self.spread_to = replace(move, phase="given", parts=order.parts), move.last + 1
             return
         self._check_deliveries(move)
         self._host.expired_keys += expire_slots(context.keyspace, move.slots, self._host.runner.report_removed)
@@ -347,7 +430,7 @@ class ShardState:
             )
 
     def _thaw(self, slot: int) -> None:
-        move = self.outgoing
+        move = self.slot_move
         if move is not None and move.phase == "frozen" and slot in move.slots:
             self._abort(orders.Abort(move.id))
             self._changed()
@@ -357,7 +440,7 @@ class ShardState:
         if move.phase == "given":
             raise CommandError(f"move {move.id} is committed and cannot be aborted")
         self.outgoing = replace(move, phase="aborted")
-        if move.phase == "frozen":
+        if move.phase == "frozen" and self.slot_move:
             self._set_state(OWNED, move.first, move.last)
 
     def _done(self, order: orders.Done) -> None:
@@ -377,9 +460,13 @@ class ShardState:
             return
         if order.part > len(known.parts):
             raise CommandError(f"part {len(known.parts)} of move {order.move} must be staged first")
-        if not self._all_are(FOREIGN, known.first, known.last):
+        if self.directory.spreads_keys:
+            if {*self.map.owners[known.first : known.last + 1]} != {self.number} or known.first < self.spread_to:
+                raise CommandError(f"shard {self.number} awaits no keys in the slots {known.first}-{known.last}")
+        elif not self._all_are(FOREIGN, known.first, known.last):
             raise CommandError(f"shard {self.number} already owns some of the slots {known.first}-{known.last}")
-        self._check_unlocked(known.first, known.last)  # a command for whole databases locks all slots
+        else:
+            self._check_unlocked(known.first, known.last)  # a command for whole databases locks all slots
         runner = self._host.runner
         if runner.refusal is not None:
             raise CommandError(runner.refusal.message, code=runner.refusal.code)
@@ -396,8 +483,14 @@ class ShardState:
         expected = (order.move, order.first, order.last, order.parts)
         if known is None or (known.move, known.first, known.last, len(known.parts)) != expected:
             raise CommandError(f"the keys of move {order.move} of shard {order.source} {NOT_STAGED}")
-        if not self._all_are(FOREIGN, order.first, order.last):  # no source can have given them
+        spreads_keys = self.directory.spreads_keys
+        if not (spreads_keys or self._all_are(FOREIGN, order.first, order.last)):  # no source can have given them
             raise CommandError(f"shard {self.number} already owns some of the slots {order.first}-{order.last}")
+        if self.directory.by_slot:
+            self.on_eventual_keys(eventual_operations(known.parts))
+        if spreads_keys:
+            self.incoming[order.source], self.spread_to = Incoming(order.move), order.last + 1
+            return
         # The source may have reported keys as expired up to this time, and they must not return.
         context.keyspace.now_ms = self._host.stamp_ms = max(self._host.stamp_ms, order.stamp_ms)
         records = extension_records(known.parts)
@@ -425,23 +518,42 @@ class ShardState:
         return first <= last and self._states.count(state, first, last + 1) == last + 1 - first
 
     def _set_state(self, state: int, first: int, last: int) -> None:
-        self._states[first : last + 1] = bytes([state]) * (last + 1 - first)
+        _fill(self._states, state, first, last)
 
     def _install_guard(self, keyspace: Keyspace) -> None:
         keyspace.slot_states = self._states = bytearray([FOREIGN]) * SLOTS
         for item in self.map.ranges():
             if item.shard == self.number:
                 self._set_state(OWNED, item.first, item.last)
-        if self.outgoing is not None and self.outgoing.phase == "frozen":
-            self._set_state(FROZEN, self.outgoing.first, self.outgoing.last)
-        remote = self.directory.eventual if self.number else ()
-        keyspace.grow(max(remote, default=0) + 1)
-        for number in remote:
-            keyspace.databases[number] = RemoteDatabase(keyspace)
-        self._host.runner.guard = SlotGuard(self._states, remote, self._thaw, self._host.transactions)
+        if (move := self.slot_move) is not None and move.phase == "frozen":
+            self._set_state(FROZEN, move.first, move.last)
+        self._host.runner.guard = SlotGuard(self._states, self._remote, self._thaw, self._host.transactions)
+        self._install_databases(keyspace)
+
+    def _install_databases(self, keyspace: Keyspace) -> None:
+        """Give the databases that are eventual or reserved their placeholders, and end any other reservation."""
+        directory, host = self.directory, self._host
+        kinds: dict[int, type[Database]] = dict.fromkeys(
+            directory.eventual, RemoteDatabase if self.number else EventualPlaceholder
+        )
+        if self.spread_to and directory.spreading is not msgspec.UNSET:
+            kinds.setdefault(directory.spreading, ReservedDatabase)
+        keyspace.grow(max(kinds, default=0) + 1)
+        for number, database in enumerate(keyspace.databases):
+            if number in kinds and type(database) is not kinds[number]:
+                keyspace.databases[number] = kinds[number](keyspace)
+            elif number not in kinds and type(database) is ReservedDatabase:
+                keyspace.databases[number] = Database(keyspace)
+                keyspace.track_use()
+                keyspace.on_grown()
+        self._remote.clear()
+        self._remote.update(directory.eventual if self.number else ())
+        if not set(directory.by_slot) <= set(host.eventual):
+            host.eventual = tuple(sorted({*host.eventual, *directory.by_slot}))
+            host.on_modes()
 
     def _changed(self) -> None:
-        keyspace, move = self._host.keyspace, self.outgoing
+        keyspace, move = self._host.keyspace, self.slot_move
         keyspace.frozen_slots = move.slots if move is not None and move.phase == "frozen" else range(0)
         keyspace.rebalancing = self.rebalancing
         for listener in self.listeners:
@@ -459,20 +571,19 @@ class ShardState:
     def packed(self) -> bytes:
         if self.directory_number is None:
             return b""
-        return encode_msgpack(
-            _Packed(self.number, self.directory, self.map.ranges(), self.last_move, self.outgoing, self.incoming)
-        )
+        fields = self.number, self.directory, self.map.ranges(), self.last_move, self.outgoing, self.incoming
+        return encode_msgpack(_PackedSpreading(*fields, self.spread_to) if self.spread_to else _Packed(*fields))
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         if not packed and self.directory_number is None:
             return
         try:
-            state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _UNSHARDED
+            state = msgspec.msgpack.decode(packed, type=_PackedSpreading) if packed else _UNSHARDED
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvariantError(f"the shard state of the snapshot is damaged: {error}") from error
         self.number = state.number
         self.directory, self.map, self.last_move = state.directory, SlotMap(state.ranges), state.last_move
-        self.outgoing, self.incoming = state.outgoing, dict(state.incoming)
+        self.outgoing, self.incoming, self.spread_to = state.outgoing, dict(state.incoming), state.spread_to
         keyspace.was_sharded = self.number != self.directory_number
         if self.number is not None:
             self._install_guard(keyspace)

@@ -59,11 +59,15 @@ class _Part(msgspec.Struct, array_like=True):
 
 
 class _ExtendedPart(msgspec.Struct, array_like=True):
-    """A part with records of extensions, each after its extension's name. Any part can be read as one."""
+    """A part with records of extensions, each after its extension's name, or with keys of eventual databases. Any part
+    can be read as one.
+    """
 
     tables: msgspec.Raw = msgspec.Raw()
     records: msgspec.Raw = msgspec.Raw()
     extensions: list[tuple[bytes, bytes]] = []
+    operations: list[bytes] = []
+    """They create the keys of eventual databases (:mod:`raftkv.eventual.held_slots`)."""
 
 
 class SlotData(Protocol):
@@ -76,7 +80,8 @@ class SlotData(Protocol):
 class UnreadPart:
     """A part whose cold values have yet to be read from the tier. Reading them does not make them resident."""
 
-    def __init__(self) -> None:
+    def __init__(self, operations: Sequence[bytes] = ()) -> None:
+        self.operations = operations
         self.content = _Part()
         self.extensions: list[tuple[bytes, bytes]] = []
         self.stubs: list[ColdValue] = []
@@ -104,6 +109,8 @@ class UnreadPart:
             stub.store.decode(stub, record)  # verifies it: the target has no digest to compare with
             table.values[at] = record
         content = self.content
+        if self.operations:
+            return encode_msgpack((content.tables, content.records, self.extensions, self.operations))
         return encode_msgpack((content.tables, content.records, self.extensions) if self.extensions else content)
 
 
@@ -193,6 +200,11 @@ def _check_content(_part: _Part, _values: list[Any], _extensions: list[Any], _ve
 def extension_records(parts: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
     """Return the records of extensions in some parts, each with its extension's name."""
     return [item for data in parts for item in msgspec.msgpack.decode(data, type=_ExtendedPart).extensions]
+
+
+def eventual_operations(parts: Sequence[bytes]) -> list[bytes]:
+    """Return the operations that create the eventual keys of a move."""
+    return [item for data in parts for item in msgspec.msgpack.decode(data, type=_ExtendedPart).operations]
 
 
 def install_extensions(machine: SlotData, records: Sequence[tuple[bytes, bytes]]) -> None:

@@ -12,7 +12,8 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.routing import EVENTUAL
 from raftkv.commands.traits import Growth, always
-from raftkv.errors import CommandError
+from raftkv.errors import BusyError, CommandError
+from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import completed, error_of
 from raftkv.server.commands.common import read_timeout_ms, while_blocked
@@ -224,6 +225,8 @@ def restore(context: ServerContext, argv: Argv) -> Awaitable[Reply]:
 
     async def written() -> Reply:
         reply: Reply = await completed(lambda done: databases.submit_if(database, write, check, done))
-        return error_of(reply) or OK
+        if isinstance(error := error_of(reply), SlotError):
+            raise BusyError("the key's slot is moving, or has left this shard; nothing was done")
+        return error or OK
 
     return written()

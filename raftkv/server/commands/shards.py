@@ -22,7 +22,18 @@ from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help, printable
 from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
-from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Place, Rebalance, Remove, SetAutopilot, Unplace
+from raftkv.server.shards import (
+    Add,
+    Cancel,
+    Change,
+    MakeEventual,
+    MoveSlots,
+    Place,
+    Rebalance,
+    Remove,
+    SetAutopilot,
+    Unplace,
+)
 from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.store.slots import SLOTS
 from raftkv.util.setting_types import Members, is_wildcard, split_address
@@ -205,6 +216,19 @@ async def shards_place(context: ServerContext, argv: Argv) -> Reply:
 async def shards_unplace(context: ServerContext, argv: Argv) -> Reply:
     prefixes, databases, options = _placed(argv[2:])
     return await _administer(context, Unplace(prefixes, databases, **options))
+
+
+@_change_command(
+    "RAFT.SHARDS EVENTUAL",
+    arity=-3,
+    since="raftkv 0.3.0",
+    syntax="index [DRYRUN]",
+    summary="Make an empty database eventual on all shards, or spread the keys of an eventual database from shard 0 over "
+    "them. This cannot be undone. Return the plan as JSON.",
+    complexity="O(N) with N the number of shards",
+)
+async def shards_eventual(context: ServerContext, argv: Argv) -> Reply:
+    return await _administer(context, MakeEventual(_number(argv[2], "database", DATABASES_MAX), **_options(argv[3:])))
 
 
 @_change_command(

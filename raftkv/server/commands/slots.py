@@ -39,18 +39,26 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
         if [word.upper() for word in argv[1:]] != [b"OWNED"]:
             raise syntax_error()
         return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == number]
-    view, placed = node.shards.control.view, node.machine.keyspace.placement.prefixes_in(context.client.db)
-    return {
-        b"shard": number,
-        b"eventual": int(context.client.db in (state.directory.eventual if number else node.machine.eventual)),
-        b"sharded": int(state.number is not None),
-        b"orders_pipelines": int(state.number is not None and orders_pipelines(node.machine.cluster_version)),
-        b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
-        b"incarnations": [
-            [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation
-        ],
-        b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
-    } | ({b"placed": [[*pair] for pair in placed]} if placed else {})
+    view, database = node.shards.control.view, context.client.db
+    is_spread = state.number is not None and database in state.directory.by_slot
+    placed = () if is_spread else node.machine.keyspace.placement.prefixes_in(database)
+    return (
+        {
+            b"shard": number,
+            b"eventual": int(
+                database in (state.directory.eventual if number else node.machine.eventual) and not is_spread
+            ),
+            b"sharded": int(state.number is not None),
+            b"orders_pipelines": int(state.number is not None and orders_pipelines(node.machine.cluster_version)),
+            b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
+            b"incarnations": [
+                [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation
+            ],
+            b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
+        }
+        | ({b"placed": [[*pair] for pair in placed]} if placed else {})
+        | ({b"spread": 1} if is_spread else {})
+    )
 
 
 @command(

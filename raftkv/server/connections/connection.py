@@ -51,6 +51,7 @@ from raftkv.server.connections.state import (
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import Where, contain, containment
 from raftkv.server.tls import certified_user
+from raftkv.store.slots import key_slot
 
 MAX_PENDING: Final = 64
 """Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
@@ -184,7 +185,7 @@ class Connection(asyncio.Protocol):
     @property
     def slot_of(self) -> SlotOf:
         """The function that returns the slot of a key in the selected database."""
-        return self.node.machine.keyspace.placement[self.client.db]
+        return key_slot if self.client.eventual else self.node.machine.keyspace.placement[self.client.db]
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -147,6 +147,8 @@ class Redirector(Component):
     def moved(self, connection: Redirected, slot: int, commands: Sequence[Argv] = ()) -> RaftKVError:
         """Return the redirect to the owner of a slot, which may be this shard."""
         shard, placement = self._owners.owner(slot), self._machine.keyspace.placement
+        if self._shards.is_left_on_shard_0(connection.database, slot):
+            shard = 0
         if connection.redirects and slot in placement.slots:  # a cluster client looks up the key's own hash slot again
             keys = (key for argv in commands for key in keys_of(argv) if placement[connection.database](key) == slot)
             slot = next(map(key_slot, keys), slot)
@@ -171,12 +173,19 @@ class Redirector(Component):
             except Exception as error:  # noqa: BLE001 -- the other clients get their replies
                 wait.connection.abandon("reply", error)
 
-    def _seems_owned(self, slot: int) -> bool:
+    def _is_moving(self, wait: _Wait, slot: int) -> bool:
+        return self._shards.is_moving(slot, wait.connection.database)
+
+    def _seems_owned(self, wait: _Wait, slot: int) -> bool:
+        if self._shards.is_left_on_shard_0(wait.connection.database, slot):
+            return not self._shards.number
         return self._shards.number is None or self._shards.map.owner(slot) == self._shards.number
 
     def _ask_if_stale(self, wait: _Wait) -> None:
         """Catch up before a slot counts as this shard's: the leader's refusal can arrive before its cause is applied."""
-        if not wait.has_asked and any(self._seems_owned(at) and not self._shards.is_moving(at) for at in wait.slots):
+        if not wait.has_asked and any(
+            self._seems_owned(wait, at) and not self._is_moving(wait, at) for at in wait.slots
+        ):
             wait.has_asked = True
             self._read_barrier(partial(self._caught_up, wait))
 
@@ -197,14 +206,14 @@ class Redirector(Component):
         self._wake()
 
     def _is_settled(self, wait: _Wait, slot: int) -> bool:
-        if self._shards.is_moving(slot):
+        if self._is_moving(wait, slot):
             return False
-        if self._seems_owned(slot):
+        if self._seems_owned(wait, slot):
             return wait.is_current or wait.error is not None
         return not wait.connection.redirects or bool(self._owners.client_address(self._owners.owner(slot)))
 
     def _verdict(self, wait: _Wait, slot: int, now: float) -> RaftKVError | None:
-        if self._is_settled(wait, slot) and not self._seems_owned(slot):
+        if self._is_settled(wait, slot) and not self._seems_owned(wait, slot):
             return self.moved(wait.connection, slot, wait.commands)
         if self._shards.directory_number is None and wait.is_current:
             return SlotError(slot)  # a script's reply, which a session stored before version 7

@@ -106,7 +106,7 @@ def exec_(connection: Connection, resolved: ResolvedCommand, run: SessionRequest
     if (
         connection.node.machine.shards.number is not None
         and run is None
-        and not client.eventual
+        and (not client.eventual or client.db in connection.node.machine.shards.directory.by_slot)
         and len(slots_in((item.argv for item in queue), connection.slot_of)) > 1
     ):
         raise CrossSlotError

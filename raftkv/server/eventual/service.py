@@ -12,10 +12,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
+from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from persistence.directory import write_file
 from persistence.errors import LogFailedError
+from persistence.files import OsFiles
 from raftkv.commands.registry import Argv, Context, Publish
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
@@ -29,6 +32,7 @@ from raftkv.errors import (
 from raftkv.eventual.backlog import KEPT_BYTES
 from raftkv.eventual.chunks import CHUNKED
 from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS, encode_entry
+from raftkv.eventual.held_slots import HeldSlots
 from raftkv.eventual.operations import KEY_TTLS, LIFETIMES
 from raftkv.eventual.replication import EventualReplicator, Limits
 from raftkv.eventual.retention import Stage
@@ -48,15 +52,18 @@ from raftkv.server.eventual.archiver import EventualArchiver
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.eventual.reader import EventualReader
-from raftkv.server.eventual.storage import EventualStorage
+from raftkv.server.eventual.storage import EventualStorage, report
 from raftkv.server.memory import MemoryBudget
 from raftkv.server.reads import LongReads
+from raftkv.server.shards import MakeEventual, ShardControl
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK, PeerCalls
 from raftkv.util.clock import Clock
+from raftkv.util.paths import exists
 from raftkv.versions import EVENTUAL_CHUNKED_SNAPSHOTS, EVENTUAL_CHUNKS, EVENTUAL_LIFETIMES
 
 PROPOSE_RETRY_S: Final = 2.0
+SLOTS_FILE: Final = "eventual-slots"
 LOG_WRITE_FAILED: Final = (
     "the log of eventual databases cannot be written; other members may have the command's changes"
 )
@@ -111,6 +118,7 @@ class EventualDatabases:
         publish: Publish,
         long_reads: LongReads,
         archiver: Archiver | None,
+        shards: ShardControl,
     ) -> None:
         """Create the service. ``submit`` sends a write to the Raft leader. ``replayed`` returns whether the node has
         finished replaying its Raft log after startup.
@@ -153,6 +161,18 @@ class EventualDatabases:
         self.runner = EventualRunner(self.store, self.replicator.publish, strict=settings.eventual_strict)
         self.runner.defer = lambda result, *rest: result if long_reads.is_child else machine.runner.defer(result, *rest)
         self._reader = EventualReader(self.runner, long_reads, account, self._context, self._defer_if_large)
+        self._shards, path = shards, Path(storage.directory, SLOTS_FILE)
+        self.slots = shards.eventual_moves.held = HeldSlots(
+            self.runner,
+            self.replicator,
+            machine,
+            raft.me.node_id,
+            self._applied_members,
+            path.read_bytes() if exists(path) else None,
+            lambda content: write_file(storage.directory, SLOTS_FILE, content, OsFiles()),
+            self._sync,
+        )
+        machine.shards.on_eventual_keys = self._install
         self._budget = budget
         self._replayed = replayed
         self._evictor = Evictor(
@@ -181,6 +201,7 @@ class EventualDatabases:
                 self.store.open(number)
                 self._log.info("database is eventual", number=number)
         self._wanted -= set(self._machine.eventual)
+        self.slots.refresh()
         if self.store.views:
             self._update_peers(self._clock.monotonic())
         early, self._deferred = self._deferred, []
@@ -212,10 +233,16 @@ class EventualDatabases:
         """Propose Raft entries that switch databases to eventual consistency, as this node's settings request. Does
         nothing while there is no leader.
         """
+        state = self._machine.shards
+        if self._settings.shard_only and state.directory_number is None:
+            return  # a group with eventual databases of its own cannot become a shard
         if self._wanted and now - self._proposed_s > PROPOSE_RETRY_S and self._raft.leader_id:
             for number in sorted(self._wanted.intersection(range(self._machine.database_count))):
-                self._proposed_s = now
-                self._submit(PendingGroup(modes_group([number]), [], 2, partial(self._on_modes_result, number)))
+                self._proposed_s, done = now, partial(self._on_modes_result, number)
+                if state.number is None or number in state.directory.eventual:
+                    self._submit(PendingGroup(modes_group([number]), [], 2, done))
+                else:
+                    self._shards.administer(MakeEventual(number, only_new=True), done)
 
     def _on_modes_result(self, number: int, result: object, error: RaftKVError | None) -> None:
         refused = result if isinstance(result, RaftKVError) else error
@@ -255,6 +282,8 @@ class EventualDatabases:
         """Do the periodic work: eviction, garbage collection, replication and snapshots."""
         self._propose_modes(now)
         self._fence.step(now)
+        if self.slots.is_behind:
+            self.slots.refresh()
         if self._requests or self._throttled:
             self._schedule()
         if self._deferred:
@@ -297,6 +326,33 @@ class EventualDatabases:
         if self.replicator.collect_garbage(self._clock.monotonic()):
             self._gc_handle = self._loop.call_soon(self._collect_garbage)
 
+    # ------------------------------------------------------------ shards
+    def _applied_members(self) -> list[str]:
+        """Return the members as of the applied log, without an earlier member that had this node's ID."""
+        membership, me = self._raft.replica.membership, self._raft.me.node_id
+        members = membership.applied.members
+        return [item.node_id for item in members if item.node_id != me or item.disk in {"", membership.disk}]
+
+    def _install(self, operations: list[bytes]) -> None:
+        try:
+            self._raise_format()
+            self.slots.install(operations)
+        except LogFailedError:
+            return  # the log's thread halts the node, which applies the entry again after a restart
+        except Exception as error:  # noqa: BLE001 -- it must not fail the entry; the other members relay the keys
+            report(error, -1, None)
+        self._replicate_soon()
+
+    def _sync(self) -> None:
+        """Make all changes so far durable, whatever ``eventual_fsync`` says."""
+        if self._records:
+            self._write()
+        self._storage.log.sync()
+        self._on_durable()
+
+    def _refusal(self) -> RaftKVError | None:
+        return self._fence.refusal() or self.slots.refusal()
+
     # ------------------------------------------------------------ leaving
     def prepare_removal(self, done: Callable[[], None]) -> None:
         """Prepare to remove this node from the cluster. Refuse further writes to eventual databases, and call ``done``
@@ -310,7 +366,7 @@ class EventualDatabases:
 
     def why_not_ready(self) -> str:
         """Return why this node cannot serve eventual databases, or an empty string if it can. No leader is needed."""
-        if (refusal := self._fence.refusal()) is not None:
+        if (refusal := self._refusal()) is not None:
             return refusal.message
         if not self.store.views:
             return "no database is eventual yet; converting one requires a leader"
@@ -397,7 +453,7 @@ class EventualDatabases:
     def _run_all(self) -> None:
         started = self._clock.monotonic()
         self._evictor.before_commands()
-        refusal = self._fence.refusal()
+        refusal = self._refusal()
         arrived, self._requests = self._requests, []
         if self._throttled or any(writes for _, writes, _ in arrived):
             if self.replicator.must_wait(started) and refusal is None and not self._is_closing:
@@ -431,8 +487,9 @@ class EventualDatabases:
         elif version in EVENTUAL_CHUNKS:
             self.store.format = max(self.store.format, LIFETIMES if version in EVENTUAL_LIFETIMES else CHUNKED)
 
-    def _context(self, database: int) -> Context:
+    def _context(self, database: int, *, writes: bool = False) -> Context:
         self._raise_format()
+        self.slots.select(database, writes=writes)
         keyspace = self.store.keyspace
         keyspace.now_ms, keyspace.cluster_version = self.store.clock.now_ms, self._machine.cluster_version
         return Context(
@@ -459,7 +516,7 @@ class EventualDatabases:
         failed = self.store.failed_captures
         try:
             try:
-                result = run(self._context(database))
+                result = run(self._context(database, writes=True))
             finally:
                 self.runner.finish(database)
         except RaftKVError:

@@ -363,6 +363,7 @@ class RaftGroup(Component):
             self.pubsub.publish_from_script,
             self._long_reads,
             self.archiver,
+            self.shards.control,
         )
 
     def _trim_heap(self) -> None:

@@ -48,7 +48,7 @@ from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
 from raftkv.server.proxy.paths import Lanes, ShardPaths, WritesInFlight
 from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
-from raftkv.server.proxy.spanning import Handler, spanning_handler
+from raftkv.server.proxy.spanning import Handler, eventual_handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, asks_for_notifications
 from raftkv.server.proxy.transactions import (
     Transactions,
@@ -440,15 +440,23 @@ class ProxyDispatcher(Dispatcher):
         must_wait = isinstance(held, int) and held < wanted and context.may_block
         return await while_blocked(context, ask(argv)) if must_wait else held
 
+    def _eventual_handler(self, resolved: ResolvedCommand) -> Handler | None:
+        return eventual_handler(self._router, self.client.db, resolved.command, ()) if self.client.eventual else None
+
     async def _load_script(self, resolved: ResolvedCommand) -> Reply:
         """Leave SCRIPT LOAD to a shard with a leader, which can check the user's permissions. Repeating it is harmless."""
+        if (handler := self._eventual_handler(resolved)) is not None:
+            return await handler(self._router, self._sender, resolved.argv)
         shard = self._router.healthy_shard()
         return Raw((await self._router.ask(shard, self._sender, [resolved.argv], writes=False, patient=True))[0])
 
     async def _relay(self, resolved: ResolvedCommand) -> Reply:
         """Run a server command on the shard that has its key, or the eventual databases."""
         router, command, argv = self._router, resolved.command, resolved.argv
-        if command.routing is EVENTUAL:
+        is_spread = router.is_spread(self.client.db)
+        if command.routing is EVENTUAL and is_spread and not keys_in(command, argv):
+            raise CommandError(f"{command.full_name} concerns one node of one shard; send it to a client port")
+        if command.routing is EVENTUAL and not is_spread:
             replies = await router.ask(EVENTUAL_SHARD, self._sender, [argv], writes=command.write, patient=True)
         else:
             slot, writes = (

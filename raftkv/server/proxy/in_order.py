@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import groupby, islice, takewhile
 from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, Command
 from raftkv.commands.scripts.script_slot import needs_other_slots
 from raftkv.commands.slots import writes_prefix
 from raftkv.commands.sorting import reads_other_slots
@@ -33,7 +34,7 @@ from raftkv.server.connections import can_reach_any_key, transact
 from raftkv.server.proxy.collected import Replies
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import MOVED, Router, keys_in
-from raftkv.server.proxy.spanning import Handler, spanning_handler
+from raftkv.server.proxy.spanning import Handler, eventual_handler, spanning_handler
 from raftkv.server.telemetry import containment
 
 STRETCHES_MAX: Final = 4
@@ -80,7 +81,7 @@ def did_nothing(error: bytes) -> bool:
 def spans_slots(router: Router, database: int, argv: Argv) -> bool:
     """Return whether the keys that a command names in a linearizable database make it a transaction."""
     slot_of, placed = router.placement[database], router.placement.prefixes_in(database)
-    return _Step(argv, slot_of, placed, eventual=False, reaches_any_key=False).spans_slots
+    return _Step(argv, slot_of, placed, None, reaches_any_key=False).spans_slots
 
 
 async def run_parsed(router: Router, sender: Sender, commands: list[Argv], client: Client | None = None) -> list[bytes]:
@@ -116,12 +117,12 @@ class Pipeline:
 
     def __init__(self, router: Router, sender: Sender, commands: list[Argv], client: Client | None) -> None:
         self._router, self._client = router, client
-        self._is_eventual = eventual = router.is_eventual(sender.context.db)
+        db = sender.context.db
+        self._is_eventual = router.is_eventual(db)
+        eventual = partial(eventual_handler, router, db) if self._is_eventual else None
         reaches_any_key = can_reach_any_key(router.node.machine.cluster_version)
-        slot_of, placed = router.placement[sender.context.db], router.placement.prefixes_in(sender.context.db)
-        self._steps = [
-            _Step(argv, slot_of, placed, eventual=eventual, reaches_any_key=reaches_any_key) for argv in commands
-        ]
+        slot_of, placed = router.placement_in(db)[db], router.placement.prefixes_in(db)
+        self._steps = [_Step(argv, slot_of, placed, eventual, reaches_any_key=reaches_any_key) for argv in commands]
         writes = any(step.writes for step in self._steps)
         self._is_ordered = len(commands) > 1 and keeps_order(router, sender, writes=writes)
         consistency = LINEARIZABLE if self._is_ordered else sender.context.consistency
@@ -298,7 +299,13 @@ class _Step:
     __slots__ = ("argv", "authorized", "handler", "name", "slot", "spans_slots", "writes")
 
     def __init__(
-        self, argv: Argv, slot_of: SlotOf, placed: PlacedPrefixes, *, eventual: bool, reaches_any_key: bool
+        self,
+        argv: Argv,
+        slot_of: SlotOf,
+        placed: PlacedPrefixes,
+        eventual: Callable[[Command, set[int]], Handler | None] | None,
+        *,
+        reaches_any_key: bool,
     ) -> None:
         self.authorized = argv
         self.argv = script = unwrap_script(argv)  # the shard attaches the user's permissions itself
@@ -307,11 +314,14 @@ class _Step:
         self.slot: int | None = None
         self.writes = self.spans_slots = False
         if isinstance(resolved := resolve(script), ResolvedCommand):
-            self.handler = spanning_handler(resolved.command.full_name, eventual=eventual)
             keys = keys_in(resolved.command, script)
             self.slot, self.writes = next(map(slot_of, keys), None), resolved.command.write
+            if eventual is not None:
+                self.handler = eventual(resolved.command, {*map(slot_of, keys)})
+                return
+            self.handler = spanning_handler(resolved.command.full_name, eventual=False)
             spans_slots = any(slot_of(key) != self.slot for key in keys) or writes_prefix(resolved.command, script)
-            if reaches_any_key and not eventual:
+            if reaches_any_key:
                 spans_slots = spans_slots or reads_other_slots(resolved.command, script, placed)
-            if spans_slots and not eventual:
+            if spans_slots:
                 self.spans_slots, self.handler = True, None

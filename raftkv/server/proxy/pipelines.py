@@ -62,14 +62,17 @@ def routed_positions() -> dict[bytes, int]:
 
 
 def _split(router: Router, database: int, raw: bytes, count: int) -> tuple[bytes, list[Part]] | None:
-    return split_by_shard(raw, count, router.owners, routed_positions(), router.placement.prefixes_in(database))
+    placed = router.placement_in(database).prefixes_in(database)
+    return split_by_shard(raw, count, router.owners, routed_positions(), placed)
 
 
 def by_shard(router: Router, batch: SharedBatch) -> list[tuple[int | None, SharedBatch]]:
     """Divide a batch by the shard that each row needs. That is None for the rows that may need several."""
     batch.counts = None  # the shards count the commands
     found = (
-        None if router.is_eventual(batch.database) else _split(router, batch.database, batch.raw or b"", batch.count)
+        None
+        if router.starts_on_shard_0(batch.database)
+        else _split(router, batch.database, batch.raw or b"", batch.count)
     )
     if found is None:
         return [(None, batch)]
@@ -125,7 +128,7 @@ class Scatter:
         if found is None or not router.scripts.are_shared(raw):
             self._start_rows()
             return
-        if router.is_eventual(sender.context.db):
+        if router.starts_on_shard_0(sender.context.db):
             found = bytes(2 * request.count), [(EVENTUAL_SHARD, raw, request.count)]
         self._order, self._parts = found
         if request.count > len(request.sizes) and keeps_order(router, sender, writes=self._writes):

@@ -286,7 +286,7 @@ class UpstreamReceiver(Dispatcher):
     def send(self, kind: int, request: PendingRequest) -> None:
         if self._announced.scripts:
             version, restricted = self.node.machine.cluster_version, self.client.rights is not None
-            if not self.client.eventual:
+            if not self.client.eventual or self.client.db in self.node.machine.shards.directory.by_slot:
                 _mark_scripts(request, version, restricted=restricted)
             if self._announced.tracked:
                 _change_scripts(request, lambda argv: ask_for_reads(argv, version), restricted=restricted)
@@ -325,7 +325,10 @@ class UpstreamReceiver(Dispatcher):
         machine, database, answer = self.node.machine, self.client.db, list[Reply]()
 
         def note_slots() -> None:
-            state = machine.shards
+            state, eventual = machine.shards, self.node.eventual
+            if eventual is not None and (held := eventual.slots.surveyed_ranges(database)) is not None:
+                answer[:] = [held, None]
+                return
             ranges = [[item.first, item.last] for item in state.map.ranges() if item.shard == state.directory_number]
             answer[:] = [ranges, None, 1] if machine.keyspace.placement.prefixes_in(database) else [ranges, None]
 

@@ -38,9 +38,10 @@ from raftkv.store.placement import Placement
 
 MOVED: Final = b"-MOVED "
 EVENTUAL_SHARD: Final = 0
-"""The shard that holds all of every eventual database."""
+"""The shard that holds all of an eventual database, unless that is spread."""
 PAUSES_S: Final = (0.0, 0.0, *(0.005 * failures for failures in range(3, 21)))
 STILL_MOVING: Final = "slots are moving between shards, or stay locked; the command did not run, so send it again"
+_NO_RULES: Final = Placement()
 _T = TypeVar("_T")
 
 
@@ -102,6 +103,15 @@ class Router:
         """Return whether a database is eventual."""
         return db in self.node.machine.shards.directory.eventual
 
+    def is_spread(self, db: int) -> bool:
+        """Return whether a database is eventual, and any shard may have some of its keys."""
+        return self.is_eventual(db) and db in self.node.machine.shards.directory.by_slot
+
+    def starts_on_shard_0(self, db: int) -> bool:
+        """Return whether a database's commands go to shard 0, which redirects them while the database is being spread."""
+        directory = self.node.machine.shards.directory
+        return db in directory.eventual and db not in (directory.spread or ())
+
     def sharded_database(self, preferred: int) -> int:
         """Return a database that every shard has, for commands that do not depend on it."""
         return next((db for db in (preferred, *range(DATABASES)) if not self.is_eventual(db)), preferred)
@@ -111,9 +121,13 @@ class Router:
         """The placement rules of this node's shard. Like :attr:`owners`, they are hints."""
         return self.node.machine.keyspace.placement
 
+    def placement_in(self, db: int) -> Placement:
+        """Return :attr:`placement`, or no rules for an eventual database."""
+        return _NO_RULES if self.is_eventual(db) else self.placement
+
     def owner(self, db: int, slot: int | None) -> int:
         """Return the presumed owner of a slot. Commands without a key run on this node's shard, or their database's."""
-        if self.is_eventual(db):
+        if self.starts_on_shard_0(db):
             return EVENTUAL_SHARD
         slot = self.placement.databases.get(db) if slot is None else slot
         return self.home if slot is None else self.owners[slot]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import closing, suppress
 from functools import cache, partial
 from itertools import chain, starmap
@@ -20,7 +20,9 @@ from raftkv.commands.scan_args import parse_cursor
 from raftkv.commands.scan_cursors import has_inner_cursors, inner_cursor, merge_pages
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, STATISTICS, Run, add_tallies, for_shards, merge
 from raftkv.commands.search.statistics import Tally
-from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.commands.slots import READS_ALL_KEYS, is_flush
+from raftkv.commands.traits import Removes
+from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
@@ -32,6 +34,7 @@ from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import RETRY_S, lost
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
 from raftkv.server.proxy.upstream import TOO_LARGE
+from raftkv.server.shards import WORDS_PER_KEY, merge_by_key
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V9
 
@@ -57,11 +60,36 @@ def _spanning_commands() -> dict[str, Command]:
 
 
 def spanning_handler(name: str, *, eventual: bool) -> Handler | None:
-    """Return the handler of a command that needs every shard. The keys of an eventual database are all on one."""
+    """Return the handler of a command that needs every shard. In an eventual database, see :func:`eventual_handler`."""
     command = _spanning_commands().get(name)
     if command is None or (eventual and command.scope == "data" and command.routing is not BUSY_SHARD):
         return None
     return partial(_run, command)
+
+
+def eventual_handler(router: Router, db: int, command: Command, slots: Collection[int]) -> Handler | None:
+    """Return the handler of a command that needs several shards in an eventual database. Nothing is atomic there."""
+    spread = router.node.machine.shards.directory.by_slot
+    if spread and command.removes is Removes.ALL_DATABASES:
+        return lambda router, sender, argv: _write_each(router, sender.but(db=spread[0]), argv)
+    if db in spread:
+        if is_flush(command) or command.full_name in {"SCRIPT LOAD", "SCRIPT FLUSH"}:
+            return _write_each
+        if command.name in READS_ALL_KEYS:
+            return partial(_run, command)
+        if len(slots) > 1 and command.name.encode() in WORDS_PER_KEY:
+            return partial(_run_by_key, writes=command.write)
+    return spanning_handler(command.full_name, eventual=True)
+
+
+async def _run_by_key(router: Router, sender: Sender, argv: Argv, *, writes: bool) -> Reply:
+    step = WORDS_PER_KEY[argv[0].upper()]
+    if (len(argv) - 1) % step:
+        raise CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
+    pieces = [[argv[0], *argv[at : at + step]] for at in range(1, len(argv), step)]
+    replies = await router.run(sender, pieces, [key_slot(piece[1]) for piece in pieces], writes=writes)
+    errors = [reply for reply in replies if reply.startswith(b"-")]
+    return Raw(errors[0] if errors and not writes else merge_by_key([argv], b"".join(replies), len(pieces)))
 
 
 def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaitable[Reply]:
@@ -267,7 +295,9 @@ async def _ask_nodes(routing: Routing, router: Router, sender: Sender, argv: Arg
 
 
 def _shards_with_keys(router: Router, sender: Sender) -> list[int]:
-    return [EVENTUAL_SHARD] if router.is_eventual(sender.context.db) else sorted({*router.owners})
+    db = sender.context.db
+    first = {EVENTUAL_SHARD} if router.starts_on_shard_0(db) else set()
+    return sorted(first if first and not router.is_spread(db) else {*first, *router.owners})
 
 
 async def _wait(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:

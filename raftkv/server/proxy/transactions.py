@@ -145,8 +145,9 @@ class Transactions:
     def prepare(self, queue: list[ResolvedCommand]) -> _Prepared:
         """Check a transaction, and take over the watched keys. Raises CommandError."""
         client = self._client
-        slots = {*_slots_in(queue, self._router.placement[client.db])}
-        if (len(slots | self._watched_slots()) > 1 or _needs_all_shards(queue)) and not client.eventual:
+        slots = {*_slots_in(queue, self._router.placement_in(client.db)[client.db])}
+        is_divided = not client.eventual or self._router.is_spread(client.db)
+        if (len(slots | self._watched_slots()) > 1 or _needs_all_shards(queue)) and is_divided:
             raise CrossSlotError
         check_portable(queue, is_coordinated=False)
         self.last_slot = next(iter(slots), None if queue else self.last_slot)

@@ -42,10 +42,11 @@ from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import Sender, login_of, sender_of
 from raftkv.server.proxy.first_key import is_plain_pop
 from raftkv.server.proxy.in_order import run_parsed
-from raftkv.server.proxy.router import Router
+from raftkv.server.proxy.router import Router, keys_in
 from raftkv.server.proxy.session_pops import may_skip_log, pop_in_session
-from raftkv.server.proxy.spanning import spanning_handler
+from raftkv.server.proxy.spanning import eventual_handler, spanning_handler
 from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
+from raftkv.store.slots import key_slot
 
 _NO_REPLIES: Final = b"*0\r\n"
 
@@ -55,22 +56,20 @@ def handler_of(router: Router, client: Client, resolved: ResolvedCommand) -> Spe
     inner = resolved.wrapped if isinstance(resolved.wrapped, ResolvedCommand) else resolved
     command, run = inner.command, None
     if router.is_eventual(client.db):
-        run = _ask_shards if _spans_shards(client, resolved, eventual=True) else None
-    elif client.transaction is not None:
+        slots = {*map(key_slot, keys_in(command, inner.argv))}
+        handler = None if client.transaction is not None else eventual_handler(router, client.db, command, slots)
+        return handler and (lambda connection, _resolved: handler(router, _sender(connection), inner.argv))
+    if client.transaction is not None:
         run = _exec if ends_transaction(resolved) and not client.transaction_failed else None
     elif command.name == "RAFT.PIPELINE":
         run = _run_pipeline
     elif command.scope == "data" and not is_cluster_wide(router.node, client, command):
         run = _run if inner is resolved else _run_in_session
-    elif _spans_shards(client, resolved, eventual=False):
+    elif spanning_handler(resolved.command.full_name, eventual=False) is not None:
         run = _ask_shards
     elif resolved.command.name == "WATCH":
         return watch_across_slots
     return run and partial(run, router)
-
-
-def _spans_shards(client: Client, resolved: ResolvedCommand, *, eventual: bool) -> bool:
-    return client.transaction is None and spanning_handler(resolved.command.full_name, eventual=eventual) is not None
 
 
 def _sender(connection: Connection) -> Sender:

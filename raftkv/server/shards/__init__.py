@@ -10,6 +10,8 @@ administration  checks and plans an operator's changes, with ``planner`` and ``s
 autopilot       starts plans by itself, as ``balancing`` decides from ``sizes`` and ``load``
 coordinator     takes a plan through its stages
 mover           moves slots
+eventual_moves  the part that the members play when slots with eventual keys move
+eventual_databases  creates and spreads eventual databases
 transactions    two-phase commit across slots and shards
 spreading       spreads the leaders over the hosts
 status          ``RAFT.SHARDS STATUS``
@@ -24,6 +26,7 @@ from raftkv.server.shards.messages import (
     Add,
     Cancel,
     Change,
+    MakeEventual,
     Method,
     MoveSlots,
     Place,
@@ -45,7 +48,7 @@ from raftkv.server.shards.transactions.messages import SUBMIT
 from raftkv.server.shards.transactions.probes import Finding
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS, Recovery
 from raftkv.server.shards.transactions.request import Caller, Pop, Transaction, Watch
-from raftkv.server.shards.transactions.single_keys import WORDS_PER_KEY
+from raftkv.server.shards.transactions.single_keys import WORDS_PER_KEY, merge_by_key
 from raftkv.server.shards.transactions.values import SMALL_BYTES_MAX
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
@@ -66,6 +69,7 @@ __all__ = [
     "Done",
     "Finding",
     "GroupStatus",
+    "MakeEventual",
     "MemberView",
     "Memory",
     "Method",
@@ -95,6 +99,7 @@ __all__ = [
     "gather",
     "groups",
     "is_unsupported",
+    "merge_by_key",
     "optimistic_reads",
     "reads",
 ]

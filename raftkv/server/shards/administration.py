@@ -19,9 +19,11 @@ from raftkv.machine.shards.orders import Enlist, SetDirectory
 from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.state import veto_as_shard
 from raftkv.server.shards.coordinator import GIVING_UP, listed_members, with_shard
+from raftkv.server.shards.eventual_moves import EventualMoves
 from raftkv.server.shards.gossip import Gossip, name_shard
 from raftkv.server.shards.messages import (
     CHANGE,
+    CHECK_UNUSED,
     INSPECT,
     MEASURE,
     MEMORY,
@@ -29,6 +31,7 @@ from raftkv.server.shards.messages import (
     Cancel,
     Candidate,
     Change,
+    MakeEventual,
     MoveSlots,
     PinLeader,
     Place,
@@ -50,7 +53,7 @@ from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
 from raftkv.server.shards.tasks import gather
 from raftkv.store.extensions import check_may_shard
 from raftkv.store.slots import SLOTS
-from raftkv.versions import BALANCING, PLACED_KEYS, SHARDING
+from raftkv.versions import BALANCING, PLACED_KEYS, SHARDING, SPREAD_EVENTUAL
 
 MEASURE_S: Final = 20.0
 ATTEMPTS: Final = 3
@@ -90,17 +93,18 @@ class Layout:
 class Administration:
     """Serves the changes of ``RAFT.SHARDS``, and answers the questions that planning asks of every shard."""
 
-    def __init__(self, replica: Replica, rpc: Rpc, gossip: Gossip, placer: Placer) -> None:
+    def __init__(self, replica: Replica, rpc: Rpc, gossip: Gossip, placer: Placer, eventual: EventualMoves) -> None:
         self._replica = replica
         self._rpc = rpc
         self._gossip = gossip
         self._placer = placer
+        self._eventual = eventual
         self._planning = False
         self.veto: str | None = None
         """Why this node's settings rule out shards."""
         rpc.register_steps(CHANGE, self._serve_change)
         rpc.register_steps(INSPECT, lambda _request: self._serve_inspect())
-        rpc.register_steps(MEASURE, lambda _request: measure(replica))
+        rpc.register_steps(MEASURE, lambda _request: self._serve_measure())
         rpc.register_steps(MEMORY, lambda _request: self._serve_memory())
 
     async def _serve_change(self, change: Change) -> Plan:
@@ -181,6 +185,8 @@ class Administration:
                 return await self._move(change, directory)
             case Place() | Unplace():
                 return await self._place(change, directory)
+            case MakeEventual():
+                return await self._make_eventual(change, directory), unchanged
             case Cancel():
                 return cancelled(directory), unchanged
             case SetAutopilot():
@@ -215,6 +221,8 @@ class Administration:
             )
         if directory.placement:
             _check_may_place(name, candidate.cluster_version)
+        if directory.spread:
+            _check_may_spread(name, candidate.cluster_version)
         check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
         layout = await self.measure(directory)
         added = Shard(number, change.cluster_id, listed_members(candidate.members), "joining")
@@ -262,6 +270,28 @@ class Administration:
         rules = await self._placer.plan(change, (await self.measure(directory)).owners)
         return replace(directory, placing=rules), Plan(directory.revision)
 
+    async def _make_eventual(self, change: MakeEventual, directory: Directory) -> Directory:
+        number, machine = change.database, self._replica.machine
+        if number == directory.spreading or number in (directory.eventual if change.only_new else directory.by_slot):
+            return directory
+        if number >= machine.database_count:
+            raise CommandError(f"there is no database {number}; the databases are 0 to {machine.database_count - 1}")
+        if number in machine.keyspace.placement.databases:
+            raise CommandError(f"database {number} is placed on one shard; remove that rule first")
+        try:
+            _require_idle(directory)
+        except CommandError as error:  # a node that was started with the database tries again
+            raise BusyError(error.message) from None
+        await self._replica.version_barrier(SPREAD_EVENTUAL.start)
+        for shard in directory.live_shards:
+            report = (await self._gossip.describe(shard.number)).report
+            _check_may_spread(f"shard {shard.number}", report.status.cluster_version)
+            if report.rebalancing:
+                raise BusyError(f"shard {shard.number} is finishing a plan; nothing was done, try again")
+            if number not in directory.eventual:
+                await self._rpc.request(shard.number, CHECK_UNUSED, number)
+        return replace(directory, spreading=number)
+
     async def _set_autopilot(self, change: SetAutopilot, directory: Directory) -> Directory:
         if not change.enabled:
             return replace(cancelled(directory) if directory.is_automatic else directory, autopilot=UNSET)
@@ -300,7 +330,7 @@ class Administration:
         """Ask every shard for its slots. With ``whole``, raise an error unless each slot has an owner."""
         layout, call_later = Layout(), self._replica.call_later
         if self._replica.state.number is None:
-            layout.add(0, await measure(self._replica))
+            layout.add(0, await self._serve_measure())
             return layout
         numbers = [shard.number for shard in directory.live_shards]
         for number, ranges in zip(numbers, await gather(call_later, map(self._measure_shard, numbers)), strict=True):
@@ -315,6 +345,9 @@ class Administration:
     async def _measure_shard(self, number: int) -> list[RangeSizes]:
         await self._gossip.describe(number)  # fails sooner if the shard does not answer
         return await self._rpc.request(number, MEASURE, None, MEASURE_S)
+
+    async def _serve_measure(self) -> list[RangeSizes]:
+        return await self._eventual.add_sizes(await measure(self._replica))
 
     async def _serve_memory(self) -> Memory:
         await self._replica.barrier()
@@ -344,6 +377,8 @@ def _require_idle(directory: Directory) -> None:
         )
     if directory.placing is not UNSET:
         raise CommandError("the placement rules are changing; wait for that, or stop it with RAFT.SHARDS CANCEL")
+    if directory.spreading is not UNSET:
+        raise CommandError(f"database {directory.spreading} is being spread over the shards; wait for that")
     if directory.is_automatic:
         raise BusyError("autopilot is moving slots; nothing was done. Try again, or stop it with RAFT.SHARDS CANCEL")
     if directory.is_busy:
@@ -363,6 +398,14 @@ def _check_may_place(name: str, version: int) -> None:
     if version not in PLACED_KEYS:
         raise CommandError(
             f"placed keys need cluster version {PLACED_KEYS.start} on every shard; upgrade and start all members of {name}"
+        )
+
+
+def _check_may_spread(name: str, version: int) -> None:
+    if version not in SPREAD_EVENTUAL:
+        raise RaftKVError(
+            f"eventual databases on all shards need cluster version {SPREAD_EVENTUAL.start}; upgrade and start all members "
+            f"of {name}"
         )
 
 
@@ -409,6 +452,10 @@ def cancelled(directory: Directory) -> Directory:
     """Stop the plan, and give up on a shard that has not joined. The coordinator waits for the open moves."""
     if directory.placing is not UNSET:
         return replace(directory, placing=directory.placement or ())
+    if directory.spreads_keys:
+        raise CommandError(f"the keys of database {directory.spreading} are being spread, which cannot be undone")
+    if directory.spreading is not UNSET:
+        return replace(directory, spreading=UNSET)
     if not directory.is_busy:
         raise CommandError("no rebalance is in progress")
     if directory.is_automatic and (settings := directory.autopilot) is not UNSET:

@@ -14,6 +14,8 @@ from raftkv.health import Health
 from raftkv.server.shards.administration import MEASURE_S, Administration, check_version
 from raftkv.server.shards.autopilot import Balancer
 from raftkv.server.shards.coordinator import Coordinator
+from raftkv.server.shards.eventual_databases import EventualSpreader
+from raftkv.server.shards.eventual_moves import EventualMoves
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.load import LoadMeter
 from raftkv.server.shards.messages import (
@@ -83,10 +85,12 @@ class ShardControl:
         self.readiness = Readiness(replica, rpc)
         self.prober = Prober(replica, view, rpc)
         self.empty_keys = EmptyKeys(replica, rpc, self.participant)
-        self.mover = Mover(replica, view, rpc, self.participant.queue)
+        self.eventual_moves = EventualMoves(replica, view, rpc)
+        self.eventual_spreader = EventualSpreader(replica, view, rpc, self.participant.queue)
+        self.mover = Mover(replica, view, rpc, self.participant.queue, self.eventual_moves)
         self.coordinator = Coordinator(replica, view, rpc, self.participant.queue)
         self.placer = Placer(replica, view, rpc, self.gossip, self.participant.queue)
-        self.administration = Administration(replica, rpc, self.gossip, self.placer)
+        self.administration = Administration(replica, rpc, self.gossip, self.placer, self.eventual_moves)
         self.load = LoadMeter(replica, rpc, self.mover)
         self.balancer = Balancer(replica, view, rpc, self.administration)
         self.spreader = LeaderSpreader(replica, view, rpc)
@@ -121,10 +125,13 @@ class ShardControl:
             self._cancel()
             self._role = role
         loops: list[_Loop] = [self.gossip.poll, self.gossip.check_updates, self.recovery.run]
+        directory = self._replica.state.directory
+        loops += [self.eventual_moves.run] if directory.by_slot else []
         if status.is_leader:
+            loops += [self.eventual_spreader.run] if number == 0 and directory.spreading is not UNSET else []
             loops += [self.gossip.log_updates, self.mover.run, self.gossip.report, self.loss_check.run]
             loops += [self.coordinator.run, self.spreader.run, self.placer.run] if number == 0 else []
-            loops += [self.balancer.run] if number == 0 and self._replica.state.directory.autopilot else []
+            loops += [self.balancer.run] if number == 0 and directory.autopilot else []
         for loop in loops:
             if loop not in self._tasks or not self._tasks[loop].running:
                 self._tasks[loop] = Task(self._replica.call_later, loop())
@@ -180,7 +187,7 @@ class ShardControl:
         state = self._replica.state
         if not (state.rebalancing or state.directory.is_busy):
             return tuple(self.placer.errors) if state.directory.placing is not UNSET else ()
-        return (*self.coordinator.errors, *self.mover.errors)[:ERRORS_MAX]
+        return (*self.coordinator.errors, *self.mover.errors, *self.eventual_spreader.errors)[:ERRORS_MAX]
 
     def _report(self) -> ShardReport:
         replica, state = self._replica, self._replica.state
@@ -205,6 +212,9 @@ class ShardControl:
         await self._replica.barrier()
         state = self._replica.state
         keys, size = total_size(self._replica.machine.keyspace)
+        if (held := self.eventual_moves.held) is not None:
+            more = total_size(held.store.keyspace)
+            keys, size = keys + more[0], size + more[1]
         directory, health = None if state.number else state.directory, self.health()
         return Description(
             self._report(),

@@ -7,7 +7,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from raftkv.machine.shards.directory import Directory, ShardNumber, Slot
+from raftkv.machine.shards.directory import DatabaseNumber, Directory, ShardNumber, Slot
 from raftkv.machine.shards.orders import Discard, Enlist, Stage, Take
 from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.slot_map import SlotRange
@@ -193,6 +193,22 @@ FIND_STRANDED: Final = Method[tuple[PlacementRule, ...], str](
 """Describes any data that the shard holds, but would not own under these rules."""
 
 
+# ---------------------------------------------------------------- eventual databases
+class Holdings(Struct, frozen=True):
+    """What a member has of some slots in eventual databases, after a read barrier."""
+
+    vectors: dict[int, list[bytes]]
+    """The version vectors of the slots' stripes."""
+    has_foreign_keys: bool
+
+
+HOLDINGS: Final = Method[tuple[Slot, Slot], Holdings]("holdings", tuple[Slot, Slot], Holdings)
+CHECK_VACANT: Final = Method[tuple[Slot, Slot], None]("vacant", tuple[Slot, Slot], None, leader_only=True)
+"""Fails unless every member of the shard is rid of the eventual keys that it once had in these slots."""
+CHECK_UNUSED: Final = Method[DatabaseNumber, None]("unused", DatabaseNumber, None, leader_only=True)
+RESERVE: Final = Method[DatabaseNumber, None]("reserve", DatabaseNumber, None, leader_only=True)
+
+
 # ---------------------------------------------------------------- administration
 class _Change(Struct, frozen=True, tag=True, kw_only=True):
     dry_run: bool = False
@@ -240,6 +256,13 @@ class Unplace(_Change, frozen=True):
     databases: tuple[int, ...]
 
 
+class MakeEventual(_Change, frozen=True):
+    """Makes a database eventual on all shards: an empty one, or unless ``only_new`` an eventual one of shard 0."""
+
+    database: DatabaseNumber
+    only_new: bool = False
+
+
 class Cancel(_Change, frozen=True):
     """Stops the plan. Slots that have moved stay where they are."""
 
@@ -285,5 +308,7 @@ class Plan(Struct, frozen=True):
     autopilot_paused_by: str = ""
 
 
-Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Place | Unplace | Cancel | PinLeader | SetAutopilot
+Change: TypeAlias = (
+    Add | Remove | Rebalance | MoveSlots | Place | Unplace | MakeEventual | Cancel | PinLeader | SetAutopilot
+)
 CHANGE: Final = Method[Change, Plan]("change", Change, Plan, leader_only=True, repeatable=False)

@@ -19,7 +19,8 @@ from raftkv.machine.shards.directory import Transfer
 from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import NOT_STAGED, Move, ShardState
-from raftkv.machine.shards.transfer import unread_parts
+from raftkv.machine.shards.transfer import UnreadPart, unread_parts
+from raftkv.server.shards.eventual_moves import EventualMoves
 from raftkv.server.shards.messages import ORDER, PREPARE, TargetOrder
 from raftkv.server.shards.preflight import ask_memory
 from raftkv.server.shards.replica import Replica
@@ -108,7 +109,10 @@ def _unconfirmed(node_id: str) -> CommandError:
 class Mover:
     """Drives the moves of which this shard is the source, and takes part in those of which it is the target."""
 
-    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc, queue: LockQueue) -> None:
+    def __init__(
+        self, replica: Replica, view: ClusterView, rpc: Rpc, queue: LockQueue, eventual: EventualMoves
+    ) -> None:
+        self._eventual = eventual
         self._queue = queue
         self._replica = replica
         self._view = view
@@ -140,7 +144,7 @@ class Mover:
             state = replica.state
             if revision != state.directory.revision:
                 revision, self._failed_targets, self._large_slots = state.directory.revision, {}, {}
-                self.last_error = self.last_error if state.directory.plan else ""
+                self.last_error = self.last_error if state.rebalancing else ""
             if not state.is_valid:  # a Give that failed must not be followed by Take
                 await self._view.changed.wait(IDLE_S)
             elif (move := state.outgoing) is not None:
@@ -153,17 +157,31 @@ class Mover:
 
     def _next_batch(self) -> Batch | None:
         state, now = self._replica.state, self._replica.clock.monotonic()
-        if self._rpc.identity.loss or not (state.directory.running and self.may_start_move()):
+        spreads_keys = state.sends_database
+        if self._rpc.identity.loss or not ((state.directory.running or spreads_keys) and self.may_start_move()):
             return None
-        for transfer in outstanding(state):
+        for transfer in self._next_to_spread() if spreads_keys else outstanding(state):
             setback = self._failed_targets.get(transfer.target)
             if (setback is None or setback.retry_at <= now) and (batch := self._batch_of(transfer, now)) is not None:
-                return batch
+                return None if spreads_keys and batch.first > transfer.first else batch
         return None
+
+    def _next_to_spread(self) -> list[Transfer]:
+        """Return the first range whose owner lacks its keys of the database that is being spread."""
+        start = self._replica.state.spread_to
+        ranges = [item for item in self._view.ranges() if item.shard and item.last >= start]
+        return [Transfer(max(item.first, start), item.last, item.shard) for item in ranges[:1]]
+
+    @property
+    def _is_forced(self) -> bool:
+        """A database cannot stay half spread, so its large slots move too."""
+        return self._replica.state.directory.force or self._replica.state.sends_database
 
     def _batch_of(self, transfer: Transfer, now: float) -> Batch | None:
         """Return the first slots of ``transfer`` that may move now."""
-        databases = used_databases(self._replica.machine.keyspace)
+        databases = self._eventual.databases()
+        if not self._replica.state.sends_database:
+            databases += used_databases(self._replica.machine.keyspace)
         first, keys, size = transfer.first, 0, 0
         for slot in range(transfer.first, transfer.last + 1):
             more = self._movable_size(slot, *slot_size(databases, slot, BATCH_KEYS), now)
@@ -180,7 +198,7 @@ class Mover:
             return None
         if (keyspace := self._replica.machine.keyspace).extensions:
             size += extension_slot_bytes(keyspace, slot)
-        if size > SLOT_BYTES_MAX and not self._replica.state.directory.force:
+        if size > SLOT_BYTES_MAX and not self._is_forced:
             self._set_back(self._large_slots, slot, too_large(slot, size))
             return None
         return keys, size
@@ -222,10 +240,11 @@ class Mover:
 
     def _is_planned(self, batch: Batch) -> bool:
         directory = self._replica.state.directory
-        return directory.running and any(
+        is_listed = any(
             item.first <= batch.first and batch.last <= item.last and item.target == batch.target
             for item in directory.plan
         )
+        return (directory.running and is_listed) or self._replica.state.sends_database
 
     async def _prepare(self, batch: Batch) -> None:
         """Find what would abort the move, while its slots still accept writes."""
@@ -238,11 +257,21 @@ class Mover:
         check_clocks(f"shard {batch.target}", before_ms, theirs_ms, replica.clock.wall_ms())
         for hook in self.before_move:
             await Operation(partial(hook, batch.target))
+        await self._eventual.prepare(batch.first, batch.last, batch.target)
+
+    async def _exact_sizes(self, batch: Batch) -> tuple[dict[int, int], int]:
+        """Like :func:`exact_sizes`. The eventual keys of a slot count as one value."""
+        slots, databases = range(batch.first, batch.last + 1), self._eventual.databases()
+        sizes, largest = await exact_sizes(self._replica, slots)
+        for slot in slots if databases else ():
+            _, size = slot_size(databases, slot, BATCH_KEYS)
+            sizes[slot], largest = sizes[slot] + size, max(largest, size)
+        return sizes, largest
 
     async def _fits_ram(self, batch: Batch) -> bool:
         """Return whether both shards have the RAM to move a batch. If not, its largest slot is left for later."""
         replica, state = self._replica, self._replica.state
-        sizes, largest = await exact_sizes(replica, range(batch.first, batch.last + 1))
+        sizes, largest = await self._exact_sizes(batch)
         here, slot = VALUE_COPIES * largest, max(sizes, key=sizes.__getitem__)
         there = here + 2 * sum(sizes.values())  # the target holds all keys twice, staged and installed
         if there <= UNCHECKED_RAM_BYTES:
@@ -266,14 +295,16 @@ class Mover:
         Other work runs while each part travels.
         """
         state = self._replica.state
+        eventual = await self._eventual.export(move, batch.first, batch.last)
         # A deposed leader's order is forwarded, so its result can arrive before the earlier writes are applied here.
         if state.outgoing is None or (state.outgoing.id, state.outgoing.phase) != (move, "frozen"):
             raise CommandError("the move was interrupted before its keys were sent")
         parts = size = 0
-        for part in unread_parts(self._replica.machine, batch.first, batch.last):
+        logged = unread_parts(self._replica.machine, batch.first, batch.last) if state.slot_move else [UnreadPart()]
+        for part in chain(logged, map(UnreadPart, eventual)):
             data = part.encode(await self._replica.read_disk(part.read) if part.stubs else [])
             size += len(data)
-            if size > SLOT_BYTES_MAX + BATCH_BYTES and not state.directory.force:
+            if size > SLOT_BYTES_MAX + BATCH_BYTES and not self._is_forced:
                 await self._note_large_slot(batch, size)
                 return None
             order = orders.Stage(state.number or 0, move, batch.first, batch.last, parts, data)
@@ -283,7 +314,7 @@ class Mover:
 
     async def _note_large_slot(self, batch: Batch, packed: int) -> None:
         """Find the slot that the samples underestimated. Trying it pauses its writes, so it is rarely tried again."""
-        sizes, _ = await exact_sizes(self._replica, range(batch.first, batch.last + 1))
+        sizes, _ = await self._exact_sizes(batch)
         slot = max(sizes, key=sizes.__getitem__)
         self._set_back(self._large_slots, slot, too_large(slot, max(sizes[slot], packed)), LARGE_RETRY_S)
 

@@ -63,7 +63,7 @@ def _check_rules(placement: Placement, eventual: tuple[int, ...]) -> None:
         if databases.count(number) > 1:
             raise CommandError(f"database {number} already has a rule")
         if number in eventual:
-            raise CommandError(f"database {number} is eventual, so it is on shard 0 already")
+            raise CommandError(f"database {number} is eventual, so it cannot be placed")
 
 
 class Placer:

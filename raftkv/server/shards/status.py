@@ -88,6 +88,9 @@ def _status(
             }
             for rule in directory.placement or ()
         ],
+        "eventual": [
+            {"database": number, "spread": number in (directory.spread or ())} for number in directory.eventual
+        ],
         "plan": [asdict(item) for item in plan],
         "progress": {
             "slots_total": sum(item.last + 1 - item.first for item in plan),
@@ -133,7 +136,7 @@ def _move(source: int, move: Move) -> Json:
 def _phase(directory: Directory, reports: list[ShardReport]) -> str:
     """A plan is over once every shard that answers accepts flushes again, and none is about to change its state."""
     if directory.placing is not UNSET or (directory.is_busy and not directory.cancelled):
-        return "moving" if directory.running else "preparing"
+        return "moving" if directory.running or directory.spreads_keys else "preparing"
     draining = {shard.number for shard in directory.shards if shard.state == "draining"}
     is_settling = any(
         report.rebalancing or (report.status.number in draining and (report.ranges or not report.sessions))

@@ -79,7 +79,7 @@ class ClusterView:
     def owner(self, slot: int) -> int:
         """Return the shard to send a slot's requests to. A source remains that shard until its move is closed."""
         state, hints = self._replica.state, self._hints
-        logged, move = state.map.owners[slot], state.outgoing
+        logged, move = state.map.owners[slot], state.slot_move
         if move is not None and move.first <= slot <= move.last:
             return state.number or 0
         if state.number in (logged, hints.owners[slot]) or hints.epochs[slot] <= state.map.epochs[slot]:
@@ -92,7 +92,7 @@ class ClusterView:
             state = self._replica.state
             merged = SlotMap(state.map.ranges())
             merged.merge(self._hints.ranges(), keep=state.number)
-            if (move := state.outgoing) is not None and move.phase == "given":
+            if (move := state.slot_move) is not None and move.phase == "given":
                 merged.assign(SlotRange(move.first, move.last, state.number or 0, move.epoch - 1))
             self._ranges = _coalesce(merged.ranges())
         return self._ranges
@@ -209,7 +209,7 @@ class ClusterView:
         """Take in this shard's slot map, without the slots that their target may not have taken yet."""
         state = self._replica.state
         logged = SlotMap(state.map.ranges())
-        if (move := state.outgoing) is not None:
+        if (move := state.slot_move) is not None:
             logged.assign(SlotRange(move.first, move.last, 0, 0))
         self.learn_ranges(logged.ranges())
 

@@ -1,0 +1,57 @@
+"""Backups and archives of eventual databases that are spread over shards."""
+
+from chaos.cluster import wait_until
+from chaos.shards import ShardedCluster
+from persistence.storage import Storage
+from raftkv.offline.eventual_archive import EventualArchive
+from raftkv.offline.restorable import restorable, stored_clusters
+from tests.integration.backups.helpers import moment
+from tests.integration.cli.test_shards import shards
+from tests.integration.eventual.nodes import cluster_wait
+from tests.integration.shards.test_shard_backup import restore, run
+from tests.integration.shards.test_sharded_eventual import LAST, content, fill, proxy_of
+from tests.ports import free_ports
+
+
+def wait_archived(prefix):
+    storage, now_ms = Storage(), 1000 * float(moment())
+
+    def is_stored():
+        logs = [
+            item.log(group)
+            for item in stored_clusters(prefix, storage)
+            for group in item.groups
+            if group.shard is not None
+        ]
+        ends = [min(EventualArchive(log, storage).last_ms, restorable(log, storage).last_ms) for log in logs]
+        return len(ends) == 2 and min(ends) > now_ms
+
+    wait_until(is_stored, "the archives of both shards", 60)
+
+
+def test_backups_and_archives_restore_the_keys_of_all_shards(make_sharded, store, tmp_path):
+    prefix = store.url("spread")
+    sharded = make_sharded(2, proxy=True, archive_dir=prefix, archive_file_s=1)
+    shards(sharded, "eventual", 1)
+    wait_archived(prefix)
+    proxy = proxy_of(sharded)
+    fill(proxy)
+    before = content(proxy)
+    run("backup", "-p", sharded[0].ports[0], "-o", tmp_path / "backup")
+    sharded.move(0, 12_000, 1)
+    proxy.incr("counter")
+    after = content(proxy)
+    wait_archived(prefix)
+    sharded.close()
+    for at, (source, expected) in enumerate(((tmp_path / "backup", before), (prefix, after))):
+        new = ShardedCluster(tmp_path / f"new-{at}", ports=free_ports, proxy=True)
+        for _ in range(2):
+            new.prepare()
+        restore(source, new)
+        try:
+            new.heal()
+            assert cluster_wait(lambda new=new: content(proxy_of(new)), "the keys") == expected
+            new.move(0, LAST, 0)
+            assert content(proxy_of(new)) == expected
+        finally:
+            new.close()
