@@ -287,11 +287,7 @@ class Run:
     def _final_reads(self) -> None:
         """Perform the final reads on every node, after waiting for eventual databases to converge."""
         self.progress("final reads on every node")
-        kinds, doubts = {workload.eventual for workload in self.plan.workloads}, len(self.inconclusive)
-        if True in kinds:
-            self._attempt("converge in the eventual databases", self._await_convergence)
-            if len(self.inconclusive) > doubts:
-                kinds.remove(True)  # the checkers would take writes that are still on their way as lost
+        kinds = self._readable_kinds([self.target.addresses[node] for node in self.target.present])
         for node in self.target.present:
             process = self.plan.clients + 1 + node
             for kind in kinds:
@@ -303,16 +299,25 @@ class Run:
                 )
             self._final_observations(self.target.addresses[node], node)
 
+    def _readable_kinds(self, addresses: Sequence[str], holds: Callable[[str], bool] = lambda _key: True) -> set[bool]:
+        """Wait for the eventual keys that some nodes hold to converge. Return the workloads' values of ``eventual``."""
+        kinds, doubts = {workload.eventual for workload in self.plan.workloads}, len(self.inconclusive)
+        if True in kinds:
+            self._attempt("converge in the eventual databases", lambda: self._await_convergence(addresses, holds))
+            if len(self.inconclusive) > doubts:
+                kinds.remove(True)  # the checkers would take writes that are still on their way as lost
+        return kinds
+
     def _final_observations(self, address: str, node: int) -> None:
         if self.plan.features - {"tier"}:
             self._attempt("answer a final read", lambda: self.load.observe_all(address, self.plan.clients + 1 + node))
 
-    def _await_convergence(self) -> None:
+    def _await_convergence(self, addresses: Sequence[str], holds: Callable[[str], bool]) -> None:
         keys = sorted(
             {
                 (operation.model, operation.key)
                 for operation in self.load.recorder.operations()
-                if FINAL_READS[operation.model].eventual
+                if FINAL_READS[operation.model].eventual and holds(operation.key)
             }
         )
 
@@ -321,7 +326,7 @@ class Run:
 
         def same() -> bool:
             try:
-                first, *others = (self.load.peek(self.target.addresses[node], keys) for node in self.target.present)
+                first, *others = (self.load.peek(address, keys) for address in addresses)
             except (RefusedError, IndeterminateError):
                 steady.clear()
                 return False

@@ -99,10 +99,16 @@ class ShardedRun(Run):
             (self._unchecked if is_inconclusive(error) else self._misplaced).append(str(error))
             return
         for number, shard in enumerate(self._sharded.shards):
+            addresses = [shard.addresses[node] for node in shard.present]
+            kinds = self._readable_kinds(addresses, partial(_is_owned, owners, number))
             for node in shard.present:
                 read = partial(self.load.read_all, process=self.plan.clients + 1 + node)
                 is_own = partial(_is_in_shard, owners, number)
                 self._attempt("answer a final read", partial(read, shard.addresses[node], only=is_own))
+                if True in kinds:
+                    self._attempt(
+                        "answer a final read", partial(read, shard.addresses[node], only=is_own, eventual=True)
+                    )
                 if number in owners:  # a removed shard has no proxy ports
                     proxy = f"{LOOPBACK}:{cluster.proxy_ports[number][node]}"
                     self._attempt("answer a final read", partial(read, proxy, only=_has_several_slots))
@@ -129,8 +135,12 @@ def new_run(plan: Plan, target: Target, progress: ProgressCallback) -> Run:
     return ShardedRun(plan, target, progress) if isinstance(target, ShardedTarget) else Run(plan, target, progress)
 
 
+def _is_owned(owners: Sequence[int], shard: int, key: str) -> bool:
+    return owners[slot_of(key)] == shard
+
+
 def _is_in_shard(owners: Sequence[int], shard: int, keys: list[str]) -> bool:
-    return owners[slot_of(keys[0])] == shard and not _has_several_slots(keys)
+    return _is_owned(owners, shard, keys[0]) and not _has_several_slots(keys)
 
 
 def _has_several_slots(keys: list[str]) -> bool:

@@ -14,6 +14,7 @@ from chaos.run.targets import CONVERGED_WITHIN_S, SPARES, Ability, LocalCluster,
 from chaos.run.tier_probe import TierProbe
 from chaos.shards import ShardedCluster
 from chaos.toxiproxy.launch import start_server
+from chaos.workloads import EVENTUAL_DATABASE
 from raftkv.admin.topology import LOOPBACK, free_ports, shuffled_ports
 
 
@@ -68,6 +69,15 @@ class ShardedTarget(Target):
         # Until it is added, a shard would serve clients as a separate cluster.
         self.seeds = [address for shard in self.shards[:initial] for address in shard.addresses[:nodes]]
         self.proxies = [f"{LOOPBACK}:{port}" for some in self.cluster.proxy_ports[:initial] for port in some[:nodes]]
+
+    def make_eventual(self) -> None:
+        """Create the database of the eventual workloads on all shards. The first ``add`` has to come before that."""
+        if not self.cluster.status()["enabled"]:
+            self.cluster.add(1)
+        self.cluster.admin("EVENTUAL", EVENTUAL_DATABASE)
+        self.cluster.wait_idle()
+        for shard in self.shards:
+            shard.has_eventual_data = True
 
     @property
     def present(self) -> list[int]:

@@ -85,7 +85,7 @@ def start(options: RunOptions) -> Validity:
         raise ConfigError("--round-trip starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and not (tier.is_available() and shutil.which("cc")):
         raise ConfigError("tiering needs the package rocksdict and a C compiler named cc; install them")
-    workloads = select_workloads(options.workload, sharded=sharded)
+    workloads = select_workloads(options.workload, eventual=not (sharded and options.other))
     nodes = options.nodes if is_new else USUAL_NODES
     nemeses = select_nemeses(options.nemesis, sharded=sharded, tier=options.tier, nodes=nodes)
     if deployment := _redis_deployment(options):
@@ -108,6 +108,9 @@ def start(options: RunOptions) -> Validity:
         with starting():
             target = attached or _processes(options, nemeses, seed, directory / "nodes", deployment)
         try:
+            if isinstance(target, ShardedTarget) and any(workload.eventual for workload in workloads):
+                with starting():
+                    target.make_eventual()
             plan = Plan(
                 workloads,
                 nemeses,
@@ -134,17 +137,15 @@ def start(options: RunOptions) -> Validity:
     return validity
 
 
-def select_workloads(names: str, *, sharded: bool = False) -> list[type[Workload]]:
+def select_workloads(names: str, *, eventual: bool = True) -> list[type[Workload]]:
     """Resolve a list of workloads such as ``append,queue``, or ``all``. Raise ConfigError for an unknown name."""
     if names == "all":
-        return [
-            workload for name, workload in WORKLOADS.items() if name != "mixed" and not (sharded and workload.eventual)
-        ]
+        return [item for name, item in WORKLOADS.items() if name != "mixed" and (eventual or not item.eventual)]
     unknown = [name for name in names.split(",") if name not in WORKLOADS]
     if unknown:
         raise ConfigError(f"unknown workload {', '.join(map(repr, unknown))}; valid workloads: {', '.join(WORKLOADS)}")
-    if sharded and (eventual := [name for name in names.split(",") if WORKLOADS[name].eventual]):
-        raise ConfigError(f"eventual databases are not sharded; run {', '.join(eventual)} without --shards")
+    if not eventual and (refused := [name for name in names.split(",") if WORKLOADS[name].eventual]):
+        raise ConfigError(f"earlier releases do not shard eventual databases; run {', '.join(refused)} without --other")
     return [WORKLOADS[name] for name in names.split(",")]
 
 

@@ -176,6 +176,7 @@ class LocalCluster(Target):
         self.cluster = shard or Cluster(
             free_layout(nodes + spares, directory), spares, **local_settings(wanted) | eventual | settings
         )
+        self.has_eventual_data = shard is None
         self.cluster.probe_timeout_s = PROBE_TIMEOUT_S
         self.names: Sequence[str] = [member.node_id for member in self.cluster.members]
         self.user, self.password = "", self.cluster.password
@@ -312,7 +313,7 @@ class LocalCluster(Target):
 
     def replicate_eventual_writes(self, node: int) -> None:
         """If a node has eventual data, pause its clients' writes and wait until its peers have all that it acknowledged."""
-        if "RAFTKV_EVENTUAL" not in self.cluster.env:
+        if not self.has_eventual_data:
             return
         timeout_ms = round(self.timeout_s * 1000)
         with self.cluster.connect(node) as connection:

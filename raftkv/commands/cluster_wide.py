@@ -42,9 +42,7 @@ def guarded_handler(command: _Declared) -> Handler:
     @wraps(handler)
     def guarded(ctx: Any, argv: list[bytes]) -> Reply:
         is_shard = ctx.keyspace.slot_states is not None and not (ctx.keyspace.local and ctx.db.eventual)
-        if is_shard and not (
-            deletes_documents(command, argv) and not ctx.in_script and may_redefine_indexes(ctx)
-        ):
+        if is_shard and not (deletes_documents(command, argv) and not ctx.in_script and may_redefine_indexes(ctx)):
             _refuse_on_shard(ctx, command)
         ctx.keyspace.save_catalog(ctx.db_index)
         return handler(ctx, argv)

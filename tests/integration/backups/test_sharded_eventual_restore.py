@@ -14,9 +14,10 @@ from tests.ports import free_ports
 
 
 def wait_archived(prefix):
-    storage, now_ms = Storage(), 1000 * float(moment())
+    now_ms = 1000 * float(moment())
 
     def is_stored():
+        storage = Storage()
         logs = [
             item.log(group)
             for item in stored_clusters(prefix, storage)

@@ -63,7 +63,7 @@ def test_a_group_of_keys_is_in_use_if_one_of_its_keys_moves():
 def test_what_needs_shards_or_excludes_them_is_refused():
     with pytest.raises(ConfigError, match="--nemesis rebalance needs a sharded cluster"):
         select_nemeses("kill,rebalance")
-    with pytest.raises(ConfigError, match="eventual databases are not sharded"):
-        select_workloads("append,eventual-list", sharded=True)
-    assert not any(workload.eventual for workload in select_workloads("all", sharded=True))
+    with pytest.raises(ConfigError, match="earlier releases do not shard eventual"):
+        select_workloads("append,eventual-list", eventual=False)
+    assert not any(workload.eventual for workload in select_workloads("all", eventual=False))
     assert len(select_nemeses("partition", sharded=True)) == len(select_nemeses("partition")) + 1
