@@ -242,11 +242,13 @@ class Router:
 
     # ---------------------------------------------------------------- commands that span shards
     def _span(self, request: Request) -> Flow:
-        is_eventual = self._is_eventual(request)
+        is_eventual, name = self._is_eventual(request), full_name(request.commands[0])
         if is_eventual and request.atomic and self._topology.is_spread:
             request.reject(CrossSlotError("a transaction in a spread eventual database must stay in one slot"))
-        elif is_eventual and (request.atomic or not (self._topology.is_spread or _is_for_every_database(request))):
+        elif is_eventual and (request.atomic or not (self._topology.is_spread or name in KILLS)):
             request.spans_shards = False
+            # Another eventual database may be spread.
+            request.whole_keyspace = name == b"FLUSHALL" and not request.atomic and self._topology.has_transactions
         elif not is_eventual and (request.atomic or request.commands[0][0].upper() in WRITE_ALL_SHARDS):
             yield from self._span_atomically(request)
         else:
@@ -302,10 +304,6 @@ class Router:
 
     def _gather(self, request: Request) -> Generator[Effect, Outcome, object]:
         return gather(request, self._topology, self._rng, self._send, self.refresh, self._backoff_s)
-
-
-def _is_for_every_database(request: Request) -> bool:
-    return full_name(request.commands[0]) in {*KILLS, b"FLUSHALL"}
 
 
 def plain_owner(topology: Topology, request: Request) -> Shard | None:

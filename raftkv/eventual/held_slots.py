@@ -26,6 +26,7 @@ from raftkv.eventual.stripes import STRIPE_BITS, stripe_of
 from raftkv.eventual.timestamps import Timestamp, covers
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transfer
+from raftkv.machine.shards.directory import DatabaseNumber
 from raftkv.machine.shards.guard import CrossSlotError, SlotError, SlotGuard
 from raftkv.serialization import encode_json
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS, key_slot
@@ -35,6 +36,8 @@ from raftkv.util.callbacks import ignore
 DROPPED_PER_STEP: Final = 1000
 Leftovers: TypeAlias = list[tuple[int, bytes, int]]
 """Keys in foreign slots, as (database, key, digest)."""
+_State: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=255)]
+_Count: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=SLOTS)]
 _FOR_READS: Final = bytes.maketrans(bytes([FROZEN]), bytes([OWNED]))
 _FOR_WRITES: Final = bytes.maketrans(bytes([FROZEN]), bytes([FOREIGN]))
 _IS_FOREIGN: Final = bytes(state == FOREIGN for state in range(256))
@@ -46,16 +49,16 @@ class SavedSlots(msgspec.Struct):
     """The content of the file ``eventual-slots``."""
 
     format: Literal[1]
+    disk: str
+    """The disk ID under which the node was a member. It changes when the Raft log is repaired."""
     index: int
     """The entry of the Raft log after which the slots had these states."""
-    databases: dict[
-        int, list[tuple[Annotated[int, msgspec.Meta(ge=0, le=255)], Annotated[int, msgspec.Meta(le=SLOTS)]]]
-    ]
+    databases: dict[DatabaseNumber, list[tuple[_State, _Count]]]
     """The states of each spread database, as runs of (state, number of slots)."""
 
 
-def decode_slots(content: bytes) -> tuple[int, dict[int, bytearray]]:
-    """Return the index and the states in a file. Raises RaftKVError."""
+def decode_slots(content: bytes) -> tuple[SavedSlots, dict[int, bytearray]]:
+    """Return the content of a file, and its states by slot. Raises RaftKVError."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
         saved = msgspec.json.decode(content, type=SavedSlots)
         found = {
@@ -63,7 +66,7 @@ def decode_slots(content: bytes) -> tuple[int, dict[int, bytearray]]:
             for number, runs in saved.databases.items()
         }
         if all(len(states) == SLOTS for states in found.values()):
-            return saved.index, found
+            return saved, found
     raise RaftKVError(
         "the file eventual-slots in the data directory is damaged or from a newer release; remove it, and send this "
         "node no writes until it has caught up with its leader"
@@ -102,30 +105,30 @@ class HeldSlots:
         replicator: EventualReplicator,
         machine: StateMachine,
         node_id: str,
-        members: Callable[[], Collection[str]],
+        disk: str,
+        members: Callable[[], Mapping[str, str]],
         saved: bytes | None,
         save: Callable[[bytes], None],
         sync: Callable[[], None],
     ) -> None:
-        """``members`` returns the members as of the applied log. ``saved`` is what was last passed to ``save``, and
-        ``sync`` makes the log of the eventual databases durable.
+        """``members`` returns each member's disk ID as of the applied log. ``saved`` is what was last passed to ``save``,
+        and ``sync`` makes the log of the eventual databases durable.
         """
         self.store, self.members = replicator.store, members
         self._runner, self._replicator, self._machine, self._node_id = runner, replicator, machine, node_id
-        self._save, self._sync = save, sync
+        self._disk, self._save, self._sync = disk, save, sync
         self._states: dict[int, bytearray] = {}
         self._guards: dict[tuple[int, bool], tuple[bytearray, SlotGuard]] = {}
         self._ranges: dict[int, list[list[int]]] = {}
         self._has_frozen = False
-        self._is_known = self._is_saved = saved is not None
+        self._is_known = self._is_saved = False
         self._index = 0
         """The state machine is outdated until it has applied this entry."""
         self.is_behind = True
         """Whether :meth:`refresh` should be called again."""
-        if saved is not None:
-            index, states = decode_slots(saved)
-            self._index = index + 1
-            self._adopt(states)
+        if saved is not None and (found := decode_slots(saved))[0].disk == disk:
+            self._index, self._is_known, self._is_saved = found[0].index + 1, True, True
+            self._adopt(found[1])
         machine.shards.listeners.append(self.refresh)
 
     # ------------------------------------------------------------ following the log
@@ -133,7 +136,7 @@ class HeldSlots:
         """Adopt the states of the applied log, unless they may be older than the present ones."""
         machine, state = self._machine, self._machine.shards
         # A new member replays moves that did not wait for it.
-        has_joined = self._is_known or self._node_id in self.members()
+        has_joined = self._is_known or self.members().get(self._node_id) in {"", self._disk}
         self.is_behind = machine.index < self._index or not (state.is_valid and has_joined)
         if self.is_behind:
             return
@@ -145,7 +148,7 @@ class HeldSlots:
         if not self._is_saved:
             with suppress(OSError):  # no move goes on meanwhile
                 runs = {number: _runs(item) for number, item in states.items()}
-                self._save(encode_json(SavedSlots(1, self._index, runs)))
+                self._save(encode_json(SavedSlots(1, self._disk, self._index, runs)))
                 self._is_saved = True
         self.is_behind = not self._is_saved
 

@@ -524,6 +524,18 @@ def balancing_entry() -> bytes:
     return header(STAMP_MS, V11) + encode_group(orders.order_group(orders.Enlist(0, directory)))
 
 
+def spreading_entry() -> bytes:
+    """Return an entry of cluster version 11 that spreads one eventual database, and reserves another."""
+    shards = Shard(0, "c0"), Shard(1, "c1")
+    steps = (
+        orders.Enlist(0, Directory(1, shards, spreading=3)),
+        orders.Reserve(3),
+        orders.SetDirectory(Directory(2, shards, spread=(3,), spreading=4)),
+        orders.Reserve(4),
+    )
+    return header(STAMP_MS, V11) + b"".join(encode_group(orders.order_group(step)) for step in steps)
+
+
 def packed_entry() -> bytes:
     """Return an entry of cluster version 11 with an ordered pipeline, and with packed commands that commit or wait."""
     first, second, third = (marked(two_phase.TransactionId(b"origin11", number, STAMP_MS)) for number in (1, 2, 3))
@@ -1298,6 +1310,7 @@ def current() -> Iterator[tuple[str, Any]]:
         ("placement", f"orders-{V11}-placement", placement_entry(unshards=False)),
         ("unsharded", f"orders-{V11}-unsharded", placement_entry(unshards=True)),
         ("balancing", f"orders-{V11}-balancing", balancing_entry()),
+        ("spreading", f"orders-{V11}-spreading", spreading_entry()),
         ("packed", f"packed-{V11}", packed_entry()),
         ("delegated", f"packed-{V11}-delegated", delegated_entry()),
     ):

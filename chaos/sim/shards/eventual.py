@@ -80,7 +80,8 @@ class EventualMember:
             self.replicator,
             node.machine,
             node.id,
-            self._members,
+            node.disk_id,
+            lambda: {item.node_id: item.disk for item in node.replica.membership.applied.members},
             files.slots,
             partial(setattr, files, "slots"),
             self._sync,
@@ -94,11 +95,6 @@ class EventualMember:
     @property
     def is_running(self) -> bool:
         return self.node.up and self.node.incarnation == self._incarnation
-
-    def _members(self) -> list[str]:
-        node = self.node
-        members = node.replica.membership.applied.members
-        return [item.node_id for item in members if item.node_id != node.id or item.disk in {"", node.disk_id}]
 
     def _open(self) -> None:
         for number in self.node.machine.eventual:

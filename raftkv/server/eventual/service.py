@@ -167,7 +167,8 @@ class EventualDatabases:
             self.replicator,
             machine,
             raft.me.node_id,
-            self._applied_members,
+            raft.replica.membership.disk,
+            lambda: {item.node_id: item.disk for item in raft.replica.membership.applied.members},
             path.read_bytes() if exists(path) else None,
             lambda content: write_file(storage.directory, SLOTS_FILE, content, OsFiles()),
             self._sync,
@@ -327,12 +328,6 @@ class EventualDatabases:
             self._gc_handle = self._loop.call_soon(self._collect_garbage)
 
     # ------------------------------------------------------------ shards
-    def _applied_members(self) -> list[str]:
-        """Return the members as of the applied log, without an earlier member that had this node's ID."""
-        membership, me = self._raft.replica.membership, self._raft.me.node_id
-        members = membership.applied.members
-        return [item.node_id for item in members if item.node_id != me or item.disk in {"", membership.disk}]
-
     def _install(self, operations: list[bytes]) -> None:
         try:
             self._raise_format()

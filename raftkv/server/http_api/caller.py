@@ -73,7 +73,7 @@ class Caller:
         return self._node.machine.database_count
 
     def eventual_databases(self) -> tuple[int, ...]:
-        """Return the numbers of the eventual databases. In a sharded cluster, only shard 0 stores them."""
+        """Return the numbers of the eventual databases. Shards other than shard 0 store only the spread ones."""
         machine = self._node.machine
         return machine.shards.directory.eventual if self.shard else machine.eventual
 

@@ -403,7 +403,7 @@ def _check_may_place(name: str, version: int) -> None:
 
 def _check_may_spread(name: str, version: int) -> None:
     if version not in SPREAD_EVENTUAL:
-        raise RaftKVError(
+        raise CommandError(
             f"eventual databases on all shards need cluster version {SPREAD_EVENTUAL.start}; upgrade and start all members "
             f"of {name}"
         )

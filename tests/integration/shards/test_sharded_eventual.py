@@ -192,3 +192,32 @@ def test_an_existing_database_spreads_on_request_under_writes_and_the_setting_cr
     sharded[2].extra_env[0]["RAFTKV_EVENTUAL"] = "4"
     sharded[2].start(0)
     wait_until(lambda: {"database": 4, "spread": True} in sharded.status()["eventual"], "the new database")
+
+
+def test_a_spread_database_outlasts_unsharding_and_flushall_finds_it_from_one_on_shard_0(make_sharded):
+    sharded = make_sharded(0, fsync="no", proxy=True, session_ttl_s=1)
+    sharded.prepare().extra_env[0]["RAFTKV_EVENTUAL"] = "2"
+    sharded.prepare()
+    sharded.prepare().extra_env[0] |= {"RAFTKV_EVENTUAL": "1", "RAFTKV_SHARD_ONLY": "yes"}
+    sharded[0].start_all()
+    sharded[1].start_all()
+    sharded[2].start_all()
+    for shard in sharded.shards[:2]:
+        shard.wait_founded()
+    sharded.add(1)
+    shards(sharded, "eventual", 1)
+    proxy = proxy_of(sharded)
+    with RaftKV(sharded[1].addresses, db=2) as client:
+        for db in (client, proxy_of(sharded, 1, db=2)):
+            fill(proxy)
+            db.mset({"a": 1, "b": 2})
+            assert db.flushall()
+            assert (proxy.dbsize(), db.dbsize()) == (0, 0)
+    fill(proxy)
+    expected = content(proxy)
+    sharded.remove(1)
+    wait_until(lambda: not sharded.status()["enabled"], "an unsharded cluster")
+    assert content(node_of(sharded, 0)) == expected
+    sharded.add(2)
+    assert content(proxy) == expected
+    assert node_of(sharded, 2).dbsize() > 5
