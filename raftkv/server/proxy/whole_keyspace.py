@@ -46,7 +46,6 @@ from raftkv.server.proxy.router import Router, keys_in
 from raftkv.server.proxy.session_pops import may_skip_log, pop_in_session
 from raftkv.server.proxy.spanning import eventual_handler, spanning_handler
 from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
-from raftkv.store.slots import key_slot
 
 _NO_REPLIES: Final = b"*0\r\n"
 
@@ -56,7 +55,7 @@ def handler_of(router: Router, client: Client, resolved: ResolvedCommand) -> Spe
     inner = resolved.wrapped if isinstance(resolved.wrapped, ResolvedCommand) else resolved
     command, run = inner.command, None
     if router.is_eventual(client.db):
-        slots = {*map(key_slot, keys_in(command, inner.argv))}
+        slots = {*map(router.placement_in(client.db)[client.db], keys_in(command, inner.argv))}
         handler = None if client.transaction is not None else eventual_handler(router, client.db, command, slots)
         return handler and (lambda connection, _resolved: handler(router, _sender(connection), inner.argv))
     if client.transaction is not None:

@@ -1,7 +1,9 @@
 """Eventual databases on all shards, with real processes."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
+from urllib.request import urlopen
 
 import pytest
 import redis
@@ -12,6 +14,7 @@ from chaos.shards import slot_of
 from raftkv.client import RaftKV, ResponseError
 from tests.integration.cli.test_shards import shards
 from tests.integration.eventual.nodes import cluster_wait
+from tests.ports import free_ports
 
 KEYS = [b"key:%d" % number for number in range(60)]
 LAST = 16383
@@ -103,7 +106,9 @@ def test_every_kind_of_client_uses_all_shards_and_all_types_move(make_sharded):
 
 
 def test_cluster_clients_are_redirected_and_bad_requests_change_nothing(make_sharded):
-    sharded = make_sharded(2, fsync="no", proxy=True)
+    sharded, (api_port,) = make_sharded(0, fsync="no", proxy=True), free_ports(1)
+    sharded.prepare().extra_env[0]["RAFTKV_API_LISTEN"] = f"127.0.0.1:{api_port}"
+    sharded.start(2)
     with proxy_of(sharded, db=2) as used:
         used.set(sharded.key_in(1), 1)
         assert "on shard 1, database 2 holds keys" in shards(sharded, "eventual", 2, code=1).stderr
@@ -120,6 +125,9 @@ def test_cluster_clients_are_redirected_and_bad_requests_change_nothing(make_sha
         assert [db.incr(key) for key in KEYS] == [1] * len(KEYS)
         sharded.move(0, 12_000, 1)
         assert [db.incr(key) for key in KEYS] == [2] * len(KEYS)
+    url = f"http://127.0.0.1:{api_port}/kv/{sharded.key_in(1)}"
+    with urlopen(url, b'{"value": "5"}'), urlopen(url) as response:
+        assert json.load(response)["value"] == "5"
     with sharded.connect(0) as connection:
         key = sharded.key_in(1)
         assert str(connection.call("INCR", key)) == f"MOVED {slot_of(key)} {sharded[1].addresses[0]}"
@@ -144,11 +152,19 @@ def test_a_move_waits_for_a_member_that_is_cut_off_and_keeps_its_writes(make_sha
         cluster_wait(lambda node=node: node_of(sharded, 0, node).get(key) == b"5", "all increments")
         cluster_wait(lambda node=node: members[node].dbsize() == 0, "the old copy is gone")
 
+    survivor = sharded[0].follower()
+    sharded[0].kill(*{0, 1, 2} - {survivor})
+    with RaftKV(sharded[1].addresses, db=1) as client:
+        assert [db.incr(key) for db in (proxy_of(sharded, 1), client)] == [6, 7]
+    sharded.heal()
+    for node in range(3):
+        cluster_wait(lambda node=node: node_of(sharded, 0, node).get(key) == b"7", "the writes without a quorum")
+
     # Alone after a restart, a member takes the slot that it has gained, and not the one that it has lost.
     for shard in sharded.shards:
         shard.kill(0, 1, 2)
         shard.start(cut)
-    assert cluster_wait(lambda: node_of(sharded, 0, cut).incr(key), "a write without a leader") == 6
+    assert cluster_wait(lambda: node_of(sharded, 0, cut).incr(key), "a write without a leader") == 8
     wait_until(lambda: sharded[1].status(cut), "the start")
     with pytest.raises(redis.RedisError, match="lacks the slot"):
         node_of(sharded, 1, cut).incr(key)

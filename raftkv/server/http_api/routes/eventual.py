@@ -133,7 +133,7 @@ async def restore_conflict(caller: Caller, query: QueryParams, body: Restore) ->
 
 def _eventual_database(caller: Caller, db: str) -> str:
     if caller.shard:
-        raise ProblemError("DISABLED", "eventual databases have their replicas on shard 0; ask a node of that shard")
+        raise ProblemError("DISABLED", "this route compares the replicas of shard 0; ask a node of that shard")
     if not caller.is_eventual(db):
         eventual = [*map(str, caller.eventual_databases())]
         remedy = f"choose one of {', '.join(eventual)} with ?db=" if eventual else "list it in the `eventual` setting"

@@ -323,6 +323,7 @@ def test_only_buckets_and_channels_go_by_the_hash_slot():
         "server/commands/cluster.py",
         "server/connections/redirector.py",
         "server/connections/routing.py",
+        "server/connections/connection.py",  # in eventual databases
         "server/handover.py",
         "server/http_api/key_search.py",
         "server/memory/eviction_function.py",

@@ -41,8 +41,8 @@ export async function showSetup(root, signal, ready) {
 export function shardedState(any) {
   if (session.shard === null || (session.shard === 0 && any)) return null;
   const [title, text] = any
-    ? ["Eventual databases are on shard 0", "Open the console of a node of shard 0 to compare its replicas. Data and Commands reach their keys from here too."]
-    : ["No database is eventual", "A database cannot become eventual once the cluster is sharded."];
+    ? ["This view covers shard 0", "Open the console of a node of shard 0 to compare its replicas. Data and Commands reach their keys from here too."]
+    : ["No database is eventual", "Create one on all shards with raftkv shards eventual."];
   return emptyState({ icon: "eventual", title, text });
 }
 
