@@ -158,7 +158,7 @@ def test_slow_reply_is_not_a_divergence(load, tmp_path):
     run.load.close()
     run.load = load
     with mock.patch.object(RedisPyClient, "batch", side_effect=[IndeterminateError("timeout"), [b"2"]]) as batch:
-        run._await_convergence()
+        run._await_convergence(["unused:1"], lambda _key: True)
     assert batch.call_count == 2
 
 

@@ -29,6 +29,7 @@ ARGUMENTS = {
     "rollback": "--to-index 1 --prefix k",
     "shards add": "{address}",
     "shards autopilot": "on",
+    "shards eventual": "1",
     "shards move": "0 1",
     "shards place": "--prefix app: 0",
     "shards remove": "1",

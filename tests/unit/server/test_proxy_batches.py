@@ -16,7 +16,9 @@ from raftkv.store.slots import SLOTS
 def divide(*rows, is_eventual=False):
     """Return the numbers of the rows for each shard. Shard 4 has the key b, and shard 7 has a."""
     owners = array("H", [4] * (SLOTS // 2) + [7] * (SLOTS // 2))
-    router = SimpleNamespace(owners=owners, placement=Placement(), is_eventual=lambda _database: is_eventual)
+    router = SimpleNamespace(
+        owners=owners, placement_in=lambda _db: Placement(), starts_on_shard_0=lambda _db: is_eventual
+    )
     commands = [[command.encode().split() for command in row.split(";")] for row in rows]
     encoded = [*map(encode_commands, commands)]
     found = (0, 2), [*range(len(rows))], encoded, [*map(len, commands)], WRITE, {}
