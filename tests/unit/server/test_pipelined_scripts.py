@@ -22,7 +22,7 @@ SENDER = Sender("", Context(0, 2, LINEARIZABLE, "", ""))
 def router():
     node = Mock(machine=Mock(cluster_version=LATEST), settings=Mock(client_output_buffer_limit=1000))
     router = Mock(node=node, scripts=AsyncMock(), collected=CollectedReplies(node), is_eventual=lambda _db: False)
-    router.placement = Placement()
+    router.placement = router.placement_in.return_value = Placement()
     router.owner, router.run = lambda _db, slot: slot, AsyncMock(side_effect=lambda *_, **__: [b":1\r\n"])
     return router
 

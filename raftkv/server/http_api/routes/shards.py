@@ -102,6 +102,13 @@ class Balancing(Autopilot, frozen=True):
     verdict: Annotated[str, Meta(description="What it has made of its last reading.")] = ""
 
 
+class EventualDatabase(Struct):
+    """Where an eventual database has its keys."""
+
+    database: int
+    spread: Annotated[bool, Meta(description="Whether they are on the owners of their slots, and not on shard 0.")]
+
+
 class Shards(Struct):
     """All shards, as the serving node finds them."""
 
@@ -112,6 +119,7 @@ class Shards(Struct):
     autopilot: Annotated[Balancing | None, Meta(description="Null while automatic balancing is off.")]
     shards: list[ShardStatus]
     placed: list[PlacedKeys]
+    eventual: list[EventualDatabase]
     plan: list[PlannedTransfer]
     progress: PlanProgress
     moves: list[OpenMove]
