@@ -217,7 +217,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         "--workloads",
         default="",
         metavar="WORDS",
-        help="in applications, capacity, recovery and value-sizes, only what is named with one of these words",
+        help="in applications, capacity, large-collections, recovery and value-sizes, only what has one of these words",
     )
     parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
     parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")
