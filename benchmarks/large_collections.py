@@ -74,8 +74,8 @@ KINDS: Final = {
         lambda at: ("HSET", "k", _name(at, 32), os.urandom(ELEMENT_BYTES)), lambda at: f"HGET k {_name(at, 32)}"
     ),
     "set": Kind(lambda at: ("SADD", "k", _name(at)), lambda at: f"SISMEMBER k {_name(at)}", reply=":1"),
-    "sorted set": Kind(
-        lambda at: ("ZADD", "k", int(_name(at, 8), 16), _name(at)), lambda at: f"ZSCORE k {_name(at)}", reply="$"
+    "sorted set": Kind(  # a schedule, whose scores are times up to 65,536 ahead
+        lambda at: ("ZADD", "k", at + int(_name(at, 4), 16), _name(at)), lambda at: f"ZSCORE k {_name(at)}", reply="$"
     ),
 }
 
