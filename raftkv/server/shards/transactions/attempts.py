@@ -117,6 +117,8 @@ class Attempt:
     """Whether it ends only with the ``Confirm`` that stores that reply."""
     read: dict[int, list[bytes]] | None = None
     """The replies so far by shard, for as long as every part has been read outside the log."""
+    old_shards: list[int] = field(default_factory=list)
+    """The shards that counted as below cluster version 11 when it was planned."""
     may_read: bool = True
     is_despite_oom: bool = False
     allowance: int = 0

@@ -205,7 +205,7 @@ class TransactionCoordinator:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
-                if _may_overcome(transaction, error, findings) or await self._was_wrong_about_versions(error):
+                if _may_overcome(transaction, error, findings) or await self._was_wrong_about_versions(attempt, error):
                     continue
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 runs_again = transaction.result is not None and isinstance(refusal, ChangedError)
@@ -274,12 +274,13 @@ class TransactionCoordinator:
                 redirects = {slot: self._owner(hints, slot) for slot in hints}
                 return PackedPlan(transaction, self._view, redirects, self._replica.machine)
             transaction = transaction._replace(commands=unpacked(transaction.commands))
+        attempt.old_shards = self._old_shards()
         if len(commands := transaction.commands) == 1 and commands[0][0].upper() in _OF_BRANCHES:
             transaction = transaction._replace(commands=[self._branch_command(attempt, commands[0])])
         owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
         home = watches[-1].shard if watches else self._replica.state.number or 0
         shards = [shard.number for shard in self._view.directory.live_shards]
-        may_explore = self._replica.state.number is not None and not self._old_shards()
+        may_explore = self._replica.state.number is not None and not attempt.old_shards
         findings, seed = attempt.findings if may_explore else None, xxh3_64_intdigest(encode_msgpack(attempt.id))
         return TransactionPlan(transaction, owner, shards, home, self._replica.machine, findings, seed)
 
@@ -287,7 +288,7 @@ class TransactionCoordinator:
         """Return a change of the branches as the shards run it."""
         if self._replica.state.number is None:
             return argv
-        if self._old_shards():
+        if attempt.old_shards:
             raise UnsupportedError("branches need cluster version 11 on every shard; upgrade or start their nodes")
         if not self.can_pack():
             raise RetryError("this node has not heard from every shard; nothing was done")
@@ -307,14 +308,16 @@ class TransactionCoordinator:
         others = (view.shard(number) for number in numbers if view.cluster_version(number) not in OPEN_ROUNDS)
         return [item.number for item in others if item and (item.leader or view.cluster_version(item.number))]
 
-    async def _was_wrong_about_versions(self, refusal: RaftKVError) -> bool:
-        """Ask the shards that count as old, if that has caused a refusal. A node that has just started may not know."""
+    async def _was_wrong_about_versions(self, attempt: Attempt, refusal: RaftKVError) -> bool:
+        """Ask the shards that count as old, if that has caused a refusal. A node that has just started may not know, or
+        may have learned better during the attempt.
+        """
         if not (isinstance(refusal, UnsupportedError) or refusal.message.endswith(NEEDS_OTHER_SLOTS)):
             return False
-        for shard in (old := self._old_shards()):
+        for shard in self._old_shards():
             with suppress(RaftKVError):
                 self._view.learn_status((await self._rpc.request(shard, DESCRIBE, None, CALL_S)).report.status)
-        return bool(old) and not self._old_shards()
+        return bool(attempt.old_shards) and not self._old_shards()
 
     def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
         """Return the shard that knows the client's request, if it has one."""

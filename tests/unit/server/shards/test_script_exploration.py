@@ -7,6 +7,7 @@ import pytest
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS
 from raftkv.server.shards.transactions import evaluation, exploration
+from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards import harness
@@ -337,3 +338,11 @@ def test_a_script_cannot_ask_to_be_run_again(world):
     text = "redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])"
     for message in NEEDS_OTHER_SLOTS, f"ERR {NEEDS_OTHER_SLOTS}", f"ERR {NEEDS_OTHER_SLOTS}\r\n":
         assert not owner(world, "a").run(["EVAL", text, 1, "a", message])[0].message.endswith(NEEDS_OTHER_SLOTS)
+
+
+def test_a_script_is_not_refused_if_the_last_upgrade_becomes_known_during_its_attempt(world, monkeypatch):
+    answers = [[1], [1]]  # the first attempt only finds that the script leaves its slot
+    monkeypatch.setattr(TransactionCoordinator, "_old_shards", lambda _self: answers.pop() if answers else [])
+    text = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
+    assert run(world, ["EVAL", text, 1, key_on(world, 0), key_on(world, 1)]) == 1
+    assert not answers
