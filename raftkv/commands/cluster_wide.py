@@ -35,21 +35,27 @@ class _Declared(Protocol):
     def key_prefixes(self) -> Callable[[list[bytes]], Any] | None: ...
 
 
+def _is_on_shard(ctx: Any) -> bool:
+    """Return whether a command runs in a linearizable database of a shard. An eventual one has its own refusals."""
+    return ctx.keyspace.slot_states is not None and not (ctx.keyspace.local and ctx.db.eventual)
+
+
 def guarded_handler(command: _Declared) -> Handler:
     """Return the handler of a command routed to the catalog, which a shard refuses."""
     handler = command.function
 
     @wraps(handler)
     def guarded(ctx: Any, argv: list[bytes]) -> Reply:
-        is_shard = ctx.keyspace.slot_states is not None and not (ctx.keyspace.local and ctx.db.eventual)
-        if is_shard and not (deletes_documents(command, argv) and not ctx.in_script and may_redefine_indexes(ctx)):
+        if _is_on_shard(ctx) and not (
+            deletes_documents(command, argv) and not ctx.in_script and may_redefine_indexes(ctx)
+        ):
             _refuse_on_shard(ctx, command)
         ctx.keyspace.save_catalog(ctx.db_index)
         return handler(ctx, argv)
 
     @wraps(handler)
     def on_all_or_none(ctx: Any, argv: list[bytes]) -> Reply:
-        if ctx.keyspace.slot_states is None or not changes_branches(command, ctx.version):
+        if not _is_on_shard(ctx) or not changes_branches(command, ctx.version):
             return handler(ctx, argv)
         if ctx.before_redefining is None:  # it is not the part of a transaction across shards
             raise not_alone_error(command)

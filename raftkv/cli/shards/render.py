@@ -160,11 +160,11 @@ def progress_text(status: Json) -> str:
     moved, total = status["progress"]["slots_moved"], status["progress"]["slots_total"]
     share = moved / total if total else 1.0
     if status["errors"]:
-        return printable(f"{int(share * 100)}%, waiting: {status['errors'][0]}")
+        return printable(f"{int(share * 100)}%, " * bool(total) + f"waiting: {status['errors'][0]}")
     bar = ("#" * int(share * BAR_WIDTH)).ljust(BAR_WIDTH, ".")
     moves = ", ".join(f"{move['source']} -> {move['target']}" for move in status["moves"])
     doing = f"shard {moves}" if moves else status["phase"]
-    return f"[{bar}] {int(share * 100):3}%  {moved:,} of {_count(total, 'slot')}  {doing}"
+    return f"[{bar}] {int(share * 100):3}%  {moved:,} of {_count(total, 'slot')}  {doing}" if total else doing
 
 
 def slot_range(first: int, last: int) -> str:

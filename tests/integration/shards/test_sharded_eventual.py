@@ -131,6 +131,7 @@ def test_cluster_clients_are_redirected_and_bad_requests_change_nothing(make_sha
     with sharded.connect(0) as connection:
         key = sharded.key_in(1)
         assert str(connection.call("INCR", key)) == f"MOVED {slot_of(key)} {sharded[1].addresses[0]}"
+        assert "eventual" in connection.call("BRANCH.CREATE", "b")
 
 
 def test_a_move_waits_for_a_member_that_is_cut_off_and_keeps_its_writes(make_sharded):
