@@ -28,6 +28,7 @@ from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, r
 from tests.unit.rollback.twins import BEGIN, ROLL_BACK, Twins, commands, in_transaction, savepoint_commands, script
 from tests.unit.server import test_readiness as readiness
 from tests.unit.server.shards import test_hooks_across_shards as across_shards
+from tests.unit.store import test_pages
 
 pytestmark = pytest.mark.extended
 
@@ -125,6 +126,7 @@ CALL_SITES = {
     "branches/copies.py self._paid.difference_update": lambda: test_copies.test_a_rollback_leaves_no_copy_uncharged(
         "set"
     ),
+    "branches/copies.py setattr": test_pages.test_one_database_of_each_request_may_copy_into_the_reserve,
     "eventual/contents.py self.garbage.add": eventual_history(3),
     "eventual/store.py self.conflicts.record_local_pop": eventual_pop,
     "eventual/store.py self.tombstones.extend": eventual_history(0),

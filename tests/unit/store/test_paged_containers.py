@@ -32,7 +32,7 @@ from raftkv.util.undo import undo
 from raftkv.versions import V10, V11
 from tests.repetition import scaled, soak_after
 from tests.unit.rollback.twins import LIMIT, script
-from tests.unit.store.test_pages import BRANCH, GENERIC, HOOK, KIB, MIB, Node, resident_bytes, with_peak
+from tests.unit.store.test_pages import BRANCH, GENERIC, HOOK, KIB, MIB, Node, resident_bytes, with_branches, with_peak
 
 
 def new_store(page_bytes):
@@ -243,6 +243,15 @@ def test_digests_snapshots_and_rdb_files_hold_few_pages_at_once(kind, monkeypatc
     for parts in (value_type.split, value_type.write_rdb):
         size, peak = with_peak(lambda parts=parts: sum(map(len, parts(value))))
         assert peak < 4 * MIB < COUNT * WIDTH < size
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_branch_shares_the_pages_of_its_parent(kind):
+    node, store = filled(kind)
+    before, written = value_digest(node.value()), store.writes
+    assert with_branches(node, 1).send([FILLS[kind](COUNT)], PLAIN, 1) == [1]
+    assert value_digest(node.value()) == before
+    assert store.writes - written < COUNT // 4
 
 
 ALL = " ".join(map(str, range(COUNT)))

@@ -559,6 +559,18 @@ def test_a_branch_does_not_pay_for_the_pages_that_it_shares(kind):
     assert digest_of(node.machine.keyspace) == digest_of(plain.machine.keyspace)
 
 
+def test_one_database_of_each_request_may_copy_into_the_reserve():
+    node = with_branches(filled("list")[0], 2)
+    pop, index = [b"LPOP", b"k"], node.machine.index + 1
+    groups = (
+        Group(TXN, 1, 3, encode_commands([pop, [b"SELECT", b"2"], pop])),
+        Group(PLAIN, 2, 1, encode_commands([pop])),
+    )
+    refused, replies = node.machine.apply(index, header(index, LATEST) + b"".join(map(encode_group, groups)))
+    assert "OOM" in str(refused)
+    assert replies == [FILLS["list"](0)[2]]  # the rollback has released the reserve
+
+
 def test_the_tier_makes_room_between_the_copies_of_one_entry(monkeypatch):
     tier, sizes = FixedTier(ColdStore(MemoryEngine()), 3 * MIB), []
     node, make_room = Node(tier, 24 * MIB), tier.after_entry

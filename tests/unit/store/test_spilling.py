@@ -77,14 +77,16 @@ def test_one_batch_finds_the_few_large_values_among_tiny_ones(spiller):
     assert (keyspace[0].ledger.spillable_keys, keyspace[0].ledger.spillable_bytes) == (0, 0)
 
 
-def test_a_large_collection_stays_until_it_shrinks(spiller):
+def test_a_large_collection_gets_pages_and_moves_whole_only_once_it_shrinks(spiller):
     keyspace = Keyspace()
     fields = HashValue((b"%d" % number, b"v") for number in range(value_type_of(HashValue()).spill_length_max + 1))
-    keyspace[0].set(b"hash", fields)
-    assert spiller.trim(keyspace, 0) == 0
-    fields.popitem()
-    keyspace[0].touch(b"hash")
+    keyspace[0].set(b"hash", fields.copy())
     assert spiller.trim(keyspace, 0) > 0
+    assert not cold_keys(keyspace[0])
+    keyspace[0].get(b"hash").pop(fields.popitem()[0])
+    keyspace[0].touch(b"hash")
+    spiller.trim(keyspace, 0)
+    assert cold_keys(keyspace[0]) == {b"hash"}
     assert keyspace[0].get(b"hash") == fields
 
 
