@@ -12,20 +12,20 @@ from tests.forks import NEW_INTERPRETER
 from tests.integration.conftest import wait_for_version
 
 
-def test_a_growing_hash_is_refused_and_can_be_drained_but_a_queue_goes_on(make_cluster):
+def test_a_growing_string_is_refused_but_a_hash_and_a_queue_go_on(make_cluster):
     cluster = make_cluster(nodes=1, start=False, **resources.SETTINGS)
     cluster.start_patched(0, NEW_INTERPRETER + resources.AS_IF_CAPPED)
     cluster.wait_ready()
     wait_for_version(cluster)
     jobs = [Random(number).randbytes(10_000) for number in range(100)]
     with redis.Redis(port=cluster.ports[0]) as client:
-        batches = [{100 * batch + at: job for at, job in enumerate(jobs)} for batch in range(40)]
         with pytest.raises(redis.OutOfMemoryError):
-            [client.hset("hash", mapping=batch) for batch in batches]
+            [client.append("string", b"".join(jobs)) for _ in range(40)]
         assert client.info("tiering")["tier_cold_keys"] == 0
-        while client.exists("hash"):
-            fields = [*batches.pop(0)]
-            assert client.hmget("hash", fields) == jobs
-            client.hdel("hash", *fields)
+        assert client.getrange("string", -10_000, -1) == jobs[-1]
+        client.delete("string")
+        batches = [{100 * batch + at: job for at, job in enumerate(jobs)} for batch in range(40)]
+        assert sum([client.hset("hash", mapping=batch) for batch in batches]) == 4000
+        assert all(client.hmget("hash", [*batch]) == jobs for batch in batches)
         assert [client.rpush("queue", *jobs) for _ in range(40)][-1] == 4000
         assert all(client.lpop("queue", 100) == jobs for _ in range(40))
