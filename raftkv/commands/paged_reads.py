@@ -22,14 +22,16 @@ T = TypeVar("T")
 
 _READ_AT_ONCE: Final = 16
 """The elements that are read before they have been counted."""
+_ALWAYS_ALLOWED_BYTES: Final = 1024 * 1024
+"""It is more than a reply of the fast path, which asks no budget, and it affects how the log replays."""
 
 
 def counted(ctx: Context, items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[T]:
     """Yield items, and raise LimitError once they would not fit into memory together. Check ``may_be_paged`` first."""
     memory, size = ctx.memory or new_budget(ctx), 0
     for item in items:
-        if (needed := reply_bytes(size := size + size_of(item))) and memory is not None:
-            memory.require(needed)
+        if (size := size + size_of(item)) > _ALWAYS_ALLOWED_BYTES and memory is not None:
+            memory.require(reply_bytes(size))
         yield item
 
 

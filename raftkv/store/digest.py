@@ -52,6 +52,11 @@ def has_summed_digests(_keyspace: Keyspace) -> bool:
     return True
 
 
+def _sums_in(keyspace: Keyspace) -> bool:
+    """Like :func:`has_summed_digests`, but a new node, which is empty and at version 1, loads no old rules."""
+    return any(database.size for database in keyspace.databases) and has_summed_digests(keyspace)
+
+
 def _kind_and_payload(value: Any, sums: bool) -> tuple[int, bytes]:
     """Return the type tag and the bytes that represent a value in the state digest.
 
@@ -178,7 +183,7 @@ class StateDigest:
 
     def full(self) -> str:
         """Update the cache and return the digest of the whole state as 32 hex digits."""
-        slots, sums = self._slots, has_summed_digests(self._keyspace)
+        slots, sums = self._slots, _sums_in(self._keyspace)
         if sums != self._sums:
             slots.clear()
             self._sums = sums
@@ -230,7 +235,7 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
     This is meant for a forked child: it avoids copy-on-write of the pages that hold strings.
     """
     parts = [_non_key_digest(keyspace, cached=False)]
-    form, sums = _digest_of_digests if by_value_digests else _bucket_digest, has_summed_digests(keyspace)
+    form, sums = _digest_of_digests if by_value_digests else _bucket_digest, _sums_in(keyspace)
     by_database: dict[int, array[int]] = {}
     for index, database, source in _sources_first(keyspace):
         if database.size or database.expires_count:
@@ -251,7 +256,7 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
 
 def digest_of(keyspace: Keyspace) -> str:
     """Compute the same digest as :meth:`StateDigest.full` from the data alone, without a cache."""
-    parts, sums = list[bytes](), has_summed_digests(keyspace)
+    parts, sums = list[bytes](), _sums_in(keyspace)
     for index, database in enumerate(keyspace.databases):
         if database.size:
             digests = array("Q", bytes(8 * SLOTS))
