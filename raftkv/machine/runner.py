@@ -365,7 +365,9 @@ class Runner:
             gate = keyspace.write_gate
             return function(context, argv) if gate is None else gate.run(context, argv)
         except CommandError as error:
-            return error.with_traceback(None)  # or the caller's frame and its reply would keep each other alive
+            # Otherwise the caller's frame and its reply would keep each other alive, and with them a deleted value's pages.
+            error.__context__ = error.__cause__ = None
+            return error.with_traceback(None)
         except Exception:
             self.failed = argv
             raise

@@ -13,7 +13,7 @@ import pytest
 from chaos.fuzz.replicated import _reload
 from chaos.fuzz.spilling import EagerTier
 from chaos.tier import MemoryEngine
-from raftkv.errors import ColdReadError
+from raftkv.errors import ColdReadError, CommandError
 from raftkv.fast import HashValue, IndexedSet, ZSet
 from raftkv.machine import memory
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
@@ -28,6 +28,7 @@ from raftkv.store.jobs import JobLimits
 from raftkv.store.paged_rows import PagedRows
 from raftkv.store.value_types import tables
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.util.garbage import without_gc
 from raftkv.util.undo import undo
 from raftkv.versions import V10, V11
 from tests.repetition import scaled, soak_after
@@ -230,6 +231,14 @@ def test_a_snapshot_is_loaded_into_pages_and_deleting_the_key_frees_them(kind):
     assert value_digest(copy.value()) == value_digest(node.value())
     node.send(["DEL k"])
     assert (store.engine.records, store.memory) == ({}, 0)
+
+
+def test_an_error_that_has_replaced_another_does_not_keep_pages():
+    node, store = filled("set")
+    with without_gc():
+        reply, _ = node.send(["DELEX k IFEQ x", "DEL k"])
+        assert isinstance(reply, CommandError)
+        assert store.is_empty
 
 
 @pytest.mark.parametrize("kind", FILLS)
