@@ -164,13 +164,15 @@ class TierService:
 
     def _excess(self) -> int:
         """Return the bytes to spill. Once there are pages, large collections get at most half of the limit: a busy queue
-        replaces all its memory during one snapshot, whose fork keeps the old contents. Branches rely on that too.
+        replaces all its memory during one snapshot, whose fork keeps the old contents. Branches rely on that too. The fork
+        also copies what the pages themselves take in memory, so that counts towards the half, down to an eighth.
         """
         budget, store = self._budget, self.storage.store
         if store is None or not (store.pager.count or self._machine.keyspace.sharing_databases):
             return budget.used - budget.tier_limit
         pageable = sum([usage.pageable_bytes for usage in budget.usages.values() if usage.database.may_page])
-        return max(budget.used - budget.tier_limit, pageable - budget.tier_limit // 2)
+        allowed = max(budget.tier_limit // 2 - store.pager.memory, budget.tier_limit // 8)
+        return max(budget.used - budget.tier_limit, pageable - allowed)
 
     def _spill(self, wanted: int) -> None:
         budget = self._budget
