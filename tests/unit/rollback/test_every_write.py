@@ -87,7 +87,7 @@ def test_an_error_in_a_reply_keeps_no_old_value_alive():
     node = Node(PROFILES["tiered"])
     node.machine.tier.spill(node.machine.keyspace)
     replies = node.send(TXN, commands("SET string new; BF.RESERVE new nonsense 1"))
-    assert replies[1].__context__ is not None
+    assert replies[1].__context__ is None
     node.machine.tier.spill(node.machine.keyspace)  # which fails if a record outlives its key
 
 
