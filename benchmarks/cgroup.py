@@ -65,6 +65,12 @@ class MemoryGroup(_Group):
         os.sync()
         self._limit.write_text(str(size))
 
+    @property
+    def kills(self) -> int:
+        """The number of processes that the kernel has killed for exceeding the limit, such as a snapshot's fork."""
+        words = (self._path / ("memory.events" if self._is_v2 else "memory.oom_control")).read_text().split()
+        return int(words[words.index("oom_kill") + 1])
+
 
 class CpuGroup(_Group):
     """Limits the CPU time of a running server."""

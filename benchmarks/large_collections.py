@@ -87,6 +87,8 @@ class LargeCollections(Tiering):
         super().__init__(run)
         self.name, self.kind, self.length = name, KINDS[name], self.size.data_bytes // ELEMENT_BYTES
         self.maxmemory = self.size.maxmemory // 2
+        self.has_life_cycle = run.extent.includes(f"{name} life cycle")
+        self.has_rates = name != "series" and run.extent.includes(f"{name} rates")  # Kvrocks lacks TS.LOADCHUNK
 
     def record(self, figure: str, *values: float) -> None:
         super().record(f"one {self.name}, {figure}", *values)
@@ -118,8 +120,8 @@ class LargeCollections(Tiering):
         group.limit(max(2 * self.maxmemory + 128 * MIB, 384 * MIB))
         return group
 
-    def life_cycle(self) -> None:
-        """Write the collection, take a snapshot, restart, and send it to a new member. Exceeding the RAM kills a node."""
+    def measure(self) -> None:
+        """Write the collection once, because that takes minutes, and then run the selected measurements on it."""
         with ExitStack() as stack:
             first, second = self._group(stack, "first"), self._group(stack, "second")
             with first.entered():
@@ -129,33 +131,40 @@ class LargeCollections(Tiering):
                 self._fill(nodes)
             self.record("load, s", time.monotonic() - began)
             self.record("highest resident MiB", *highest)
-            reads = [self.kind.read(at).split() for at in range(0, self.length, self.length // 100)]
-            before = [send_command(nodes.port, *read) for read in reads]
-            self.record("snapshot, s", nodes.snapshot(0))
-            with first.entered():
-                self.record("restart, s", nodes.restart(0))
-            with second.entered():
-                self.record("adding a member, s", nodes.add_member())
-            with nodes.cluster.connect(1, WITHIN_S) as connection:
-                if not all(before) or [connection.request(*read) for read in reads] != before:
-                    raise BenchError("the new member has other elements")
+            if self.has_rates:
+                self._rates(nodes)
+            if self.has_life_cycle:
+                self._life_cycle(nodes, first, second)
+            self.record("processes killed for lack of memory", first.kills + second.kills)
 
-    def rates(self) -> None:
+    def _life_cycle(self, nodes: Nodes, first: MemoryGroup, second: MemoryGroup) -> None:
+        """Take a snapshot, restart, and send the collection to a new member."""
+        reads = [self.kind.read(at).split() for at in range(0, self.length, self.length // 100)]
+        before = [send_command(nodes.port, *read) for read in reads]
+        self.record("snapshot, s", nodes.snapshot(0))
+        with first.entered():
+            self.record("restart, s", nodes.restart(0))
+        with second.entered():
+            self.record("adding a member, s", nodes.add_member())
+        with nodes.cluster.connect(1, WITHIN_S) as connection:
+            if not all(before) or [connection.request(*read) for read in reads] != before:
+                raise BenchError("the new member has other elements")
+
+    def _rates(self, tiered: Nodes) -> None:
         """Compare reads of random elements with Kvrocks, and the ends with a node that holds all in memory."""
         tools.install_extra_peer(Kvrocks.name)
-        tiered, kvrocks = Nodes(self.run.directory, 1, self.maxmemory), Kvrocks(self.run.directory, self.maxmemory)
         with ExitStack() as stack:
-            for system in (tiered, kvrocks):
-                with self._group(stack, system.name).entered():
-                    stack.enter_context(system)
-                self._fill(system)
+            with self._group(stack, Kvrocks.name).entered():
+                kvrocks = stack.enter_context(Kvrocks(self.run.directory, self.maxmemory))
+            self._fill(kvrocks)
             reads = [*map(self.kind.read, Random(0).choices(range(self.length), k=READ_LINES))]  # noqa: S311 -- a workload
             self._compare_rates(
                 "cold reads", {system.name: self._load(system, reads, self.kind.reply) for system in (tiered, kvrocks)}
             )
-            if self.kind.ends is None:
-                return
-            self._fill(resident := stack.enter_context(Nodes(self.run.directory, 1)))
+        if self.kind.ends is None:
+            return
+        with Nodes(self.run.directory, 1) as resident:
+            self._fill(resident)
             for pipeline in (1, 16):
                 loads = [
                     self._load(system, self.kind.ends(self.length), "$1", pipeline) for system in (tiered, resident)
@@ -168,7 +177,5 @@ class LargeCollections(Tiering):
 def measure(run: Run) -> None:
     """Run all measurements, or those that ``--workloads`` selects by the words ``cycle`` and ``rates`` or a type."""
     for name in KINDS:
-        if run.extent.includes(f"{name} life cycle"):
-            run.attempt(f"large collections, {name}", LargeCollections(run, name).life_cycle)
-        if name != "series" and run.extent.includes(f"{name} rates"):  # Kvrocks lacks TS.LOADCHUNK
-            run.attempt(f"large collections, rates of a {name}", LargeCollections(run, name).rates)
+        if (one := LargeCollections(run, name)).has_life_cycle or one.has_rates:
+            run.attempt(f"large collections, {name}", one.measure)

@@ -18,10 +18,10 @@ from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
 from raftkv.commands.hash_scan import scan_cost, scan_set_page
 from raftkv.commands.held_values import may_be_paged
 from raftkv.commands.key_finders import counted_keys
-from raftkv.commands.paged_reads import require_each, require_strings, select_members
+from raftkv.commands.paged_reads import LOOKUPS_MAX, pop_members, require_each, require_strings, select_members
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions, shrinking_draws
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
@@ -261,19 +261,9 @@ def spop(ctx: Context, argv: Argv) -> Reply:
         require_strings(ctx, members)
         db.delete(key)
         return SetReply(members)
-    draws = shrinking_draws(ctx.rng, len(members), count)
-    require_each(ctx, members.names_at, _positions_before(draws, len(members)))
-    popped = SetReply([members.pop_at(at) for at in draws])
+    popped = SetReply(pop_members(ctx, members, shrinking_draws(ctx.rng, len(members), count)))
     db.touch(key)
     return popped
-
-
-def _positions_before(draws: list[int], size: int) -> Iterator[int]:
-    """Yield where the members are now that popping at these positions would return."""
-    moved: dict[int, int] = {}
-    for last, at in zip(range(size - 1, -1, -1), draws, strict=False):
-        yield moved.get(at, at)
-        moved[at] = moved.get(last, last)
 
 
 @command(
@@ -299,7 +289,7 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return []
     ctx.require_elements(min(count, len(members)), PAIR_BYTES, of=(members,))
-    require_each(ctx, members.names_at, drawn := positions(ctx.rng, len(members), count))
+    require_each(ctx, members, members.names_at, drawn := positions(ctx.rng, len(members), count))
     picked = members.names_at(drawn)
     check_repeated(count, picked)
     return picked
@@ -319,7 +309,7 @@ def _intersection(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     smallest, *others = sorted(sets, key=len)
     ctx.require_elements(len(smallest), of=(smallest,))
     require_strings(ctx, smallest)
-    return compress(smallest, select_members(smallest, others, True))
+    return compress(smallest, select_members(ctx, smallest, others, True))
 
 
 def _union(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
@@ -327,7 +317,7 @@ def _union(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     ctx.require_elements(sum(map(len, sets)), 2 * ELEMENT_BYTES, of=sets)
     require_strings(ctx, chain.from_iterable(sets))
     if len(sets) == 2 and len(sets[0]) > _HASHED_MAX:
-        return chain(sets[0], compress(sets[1], select_members(sets[1], sets[:1], False)))
+        return chain(sets[0], compress(sets[1], select_members(ctx, sets[1], sets[:1], False)))
     return unique(chain.from_iterable(sets))
 
 
@@ -335,7 +325,7 @@ def _difference(ctx: Context, sets: list[IndexedSet]) -> Iterable[bytes]:
     """Return the members found only in the first set, in that set's order."""
     ctx.require_elements(len(sets[0]), PAIR_BYTES, of=sets[:1])
     require_strings(ctx, sets[0])
-    return compress(sets[0], select_members(sets[0], sets[1:], False))
+    return compress(sets[0], select_members(ctx, sets[0], sets[1:], False))
 
 
 def count_common(ctx: Context, sets: Sequence[IndexedSet | ZSet], limit: int) -> int:
@@ -343,7 +333,7 @@ def count_common(ctx: Context, sets: Sequence[IndexedSet | ZSet], limit: int) ->
     smallest, *others = sorted(sets, key=len)
     tried = len(smallest) // _TRIED_SHARE
     if is_paged := may_be_paged(ctx):  # each lookup may read pages, so their number is bounded
-        tried = min(tried, UNCHECKED_ELEMENTS_MAX)
+        tried = min(tried, LOOKUPS_MAX)
     if 0 < limit <= tried:
         members = islice(getattr(smallest, "scores", smallest), tried)
         common = (1 for member in members if all(member in other for other in others))
@@ -351,7 +341,7 @@ def count_common(ctx: Context, sets: Sequence[IndexedSet | ZSet], limit: int) ->
             return limit
     if is_paged:
         ctx.require_elements(len(smallest))
-    return min(select_members(smallest, others, True).count(1), limit or len(smallest))
+    return min(select_members(ctx, smallest, others, True).count(1), limit or len(smallest))
 
 
 def _store(ctx: Context, target: bytes, members: Iterable[bytes]) -> int:

@@ -4,22 +4,31 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import chain
 from operator import eq, itemgetter
-from typing import Any, Final
+from typing import Any, Final, TypeVar
+
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
 
 from raftkv.fast import HashValue, IndexedSet, ZSet
 from raftkv.store.paged_rows import PagedRows
-from raftkv.store.paged_table import NUMBER_BYTES, PagedTable, name_in, number_in, split_row
+from raftkv.store.paged_table import NUMBER_BYTES, PagedTable, batched, make_row, name_in, number_in, split_row
+
+T = TypeVar("T")
 
 _MISSING: Final = object()
 _SCORE: Final = struct.Struct("<d")
 _SIGN: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
 _SCORE_THEN_MEMBER: Final = itemgetter(1, 0)
-_REMOVED_AT_ONCE: Final = 16
+
+
+def _read_in_order(read: Callable[[int], T], positions: Sequence[int]) -> list[T]:
+    """Return what is at the positions. They are visited in ascending order, so that each page is read once."""
+    found = {position: read(position) for position in sorted({*positions})}
+    return [*map(found.__getitem__, positions)]
 
 
 class _PagedMapping:
@@ -47,6 +56,10 @@ class PagedHash(PagedTable, _PagedMapping):
 
     __slots__ = ()
     plain_class = HashValue
+
+    @staticmethod
+    def element_hash(name: bytes, payload: bytes, /) -> int:
+        return xxh3_128_intdigest(payload, xxh3_64_intdigest(name))
 
     def _pop_head(self) -> tuple[bytes, bytes]:
         field: tuple[bytes, bytes] = self.head.popitem()
@@ -80,10 +93,10 @@ class PagedHash(PagedTable, _PagedMapping):
         return field
 
     def items_at(self, positions: Sequence[int], /) -> list[tuple[bytes, bytes]]:
-        return [*map(self._item_at, positions)]
+        return _read_in_order(self._item_at, positions)
 
     def names_at(self, positions: Sequence[int], /) -> list[bytes]:
-        return [self._item_at(position)[0] for position in positions]
+        return _read_in_order(lambda position: self._item_at(position)[0], positions)
 
     def update(self, changes: Mapping[bytes, bytes], /) -> None:
         for name, value in changes.items():
@@ -91,7 +104,7 @@ class PagedHash(PagedTable, _PagedMapping):
 
     def pop(self, name: bytes, default: Any = _MISSING, /) -> Any:
         if name not in self.head and (row := self._find(name)) is not None:
-            self._delete(row)
+            self._delete([row])
             return split_row(row)[1]
         return self.head.pop(name) if default is _MISSING else self.head.pop(name, default)
 
@@ -102,6 +115,10 @@ class PagedSet(PagedTable):
     __slots__ = ()
     plain_class = IndexedSet
     columns = 1
+
+    @staticmethod
+    def element_hash(name: bytes, _payload: bytes, /) -> int:
+        return xxh3_128_intdigest(name)
 
     def _pop_head(self) -> tuple[bytes, bytes]:
         return self.head.pop_at(len(self.head) - 1), b""
@@ -116,13 +133,13 @@ class PagedSet(PagedTable):
         return self.names()
 
     def at(self, position: int, /) -> bytes:
-        return self.head.at(position) if position < len(self.head) else name_in(self._row_at(position))
+        if position >= len(self.head):
+            return name_in(self._row(position.to_bytes(NUMBER_BYTES)))
+        member: bytes = self.head.at(position)
+        return member
 
-    def _row_at(self, position: int) -> bytes:
-        return self._row(position.to_bytes(NUMBER_BYTES))
-
-    def names_at(self, positions: Iterable[int], /) -> list[bytes]:
-        return [*map(self.at, positions)]
+    def names_at(self, positions: Sequence[int], /) -> list[bytes]:
+        return _read_in_order(self.at, positions)
 
     def slice(self, start: int, stop: int, /) -> list[bytes]:
         return self.names_at(range(start, stop))
@@ -135,7 +152,8 @@ class PagedSet(PagedTable):
 
     def discard(self, member: bytes, /) -> bool:
         if member in self.head:
-            self._extend_head()
+            if self._by_order:  # the last member must take its place
+                self.head.add(self.pop_at(len(self) - 1))
             self.head.discard(member)
         elif (row := self._find(member)) is not None:
             self.pop_at(number_in(row))
@@ -144,24 +162,25 @@ class PagedSet(PagedTable):
         return True
 
     def pop_at(self, position: int, /) -> bytes:
-        if position < len(self.head):
-            self._extend_head()
-            member: bytes = self.head.pop_at(position)
-            return member
-        row, last = self._row_at(position), self._pop_last()
-        if position < len(self):
-            self._delete(row)
-            self._insert(position, last, b"")
-        return name_in(row)
+        return self.pop_all([position])[0]
 
-    def _pop_last(self) -> bytes:
-        self._delete(row := self._row_at(len(self) - 1))
-        return name_in(row)
-
-    def _extend_head(self) -> None:
-        """Move the last member to the end of the head, from where it takes the place of the one that is removed next."""
-        if self._by_order:
-            self.head.add(self._pop_last())
+    def pop_all(self, positions: list[int]) -> list[bytes]:
+        """Call :meth:`pop_at` for each position in turn. The members there and at the end are taken out together."""
+        size, head, popped = len(self), self.head, []
+        early, late = positions[: len(self._by_order)], positions[len(self._by_order) :]
+        members = {at: self.at(at) for at in sorted({*early, *range(size - len(early), size)})}
+        self._delete([make_row(at, member, b"") for at, member in members.items() if at >= len(head)])
+        for last, at in zip(range(size - 1, -1, -1), early, strict=False):
+            popped.append(members[at])
+            members[at] = members[last]
+            del members[last]
+        for at, member in members.items():
+            if at < len(head):
+                head.add(member)
+                head.pop_at(at)
+            else:
+                self._insert(at, member, b"")
+        return [*popped, *map(head.pop_at, late)]
 
 
 def _score_key(score: float) -> bytes:
@@ -215,6 +234,10 @@ class PagedZSet(PagedTable):
     plain_class = ZSet
     _TABLES = 3
 
+    @staticmethod
+    def element_hash(name: bytes, payload: bytes, /) -> int:
+        return xxh3_128_intdigest(payload + name)
+
     @property
     def _by_score(self) -> PagedRows:
         return self._tables[2]
@@ -233,15 +256,13 @@ class PagedZSet(PagedTable):
     def _head_names(self) -> Any:
         return self.head.scores
 
-    def _add_row(self, row: bytes) -> None:
-        member, score = _scored(row)
-        self._by_score.add(_score_key(score) + member)
-        super()._add_row(row)
+    def _add_row(self, number: int, name: bytes, payload: bytes) -> None:
+        self._by_score.add(_score_key(*_SCORE.unpack(payload)) + name)
+        super()._add_row(number, name, payload)
 
-    def _remove_row(self, row: bytes) -> None:
-        member, score = _scored(row)
-        self._by_score.remove(_score_key(score) + member)
-        super()._remove_row(row)
+    def _remove_rows(self, rows: list[bytes]) -> None:
+        self._by_score.remove([_score_key(score) + member for member, score in map(_scored, rows)])
+        super()._remove_rows(rows)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, ZSet | PagedZSet) or len(self) != len(other):
@@ -266,7 +287,7 @@ class PagedZSet(PagedTable):
         if self.head.remove(member):
             return True
         if (row := self._find(member)) is not None:
-            self._delete(row)
+            self._delete([row])
         return row is not None
 
     # ---------------------------------------------------------------- by order
@@ -308,17 +329,22 @@ class PagedZSet(PagedTable):
         return self.slice(rank, rank + 1)[0]
 
     def items_at(self, ranks: Sequence[int], /) -> list[tuple[bytes, float]]:
-        return [*map(self.at, ranks)]
+        return _read_in_order(self.at, ranks)
 
     def members(self, start: int, stop: int, /) -> list[bytes]:
         return [member for member, _ in self.slice(start, stop)]
 
     def pop_span(self, start: int, stop: int, /) -> list[tuple[bytes, float]]:
         gone = self.slice(start, stop)
-        for member, _ in gone:
-            self.remove(member)
+        self.remove_span(start, stop)
         return gone
 
     def remove_span(self, start: int, stop: int, /) -> None:
-        for left in range(stop - start, 0, -_REMOVED_AT_ONCE):
-            self.pop_span(start, start + min(left, _REMOVED_AT_ONCE))
+        first, end = self._in_head(start), self._in_head(stop)
+        if first < end:
+            self.head.remove_span(first, end)
+        start, stop = start - first, stop - end
+        while start < stop:
+            members = {row[_SCORE.size :] for row in next(batched(self._by_score.span(start, stop)))}
+            self._delete(self._find_all(members))
+            stop -= len(members)

@@ -27,6 +27,8 @@ ROW_BYTES: Final = 48
 """The memory of an added row, apart from its length."""
 _LEAF_BYTES: Final = 224
 _OFFSET_BYTES: Final = 4
+_PACKED_SEARCHES: Final = 8
+"""This many searches of a page cost about as much as unpacking it, which makes the later ones quick."""
 _KEPT: Final = bytes.maketrans(b"01", b"\1\0")
 
 
@@ -37,19 +39,23 @@ def _pack(rows: list[bytes]) -> bytes:
 
 
 class _PageRows:
-    """The rows of a page, which are searched without unpacking them."""
+    """The rows of a page, which are at first searched without unpacking them."""
 
-    __slots__ = ("_offsets", "_record", "_rows")
+    __slots__ = ("_offsets", "_record", "_rows", "_searches")
 
     def __init__(self, record: bytes) -> None:
         view = memoryview(record)
         self._record, self._offsets = record, view[: view[:_OFFSET_BYTES].cast("I")[0]].cast("I")
         self._rows: list[bytes] = []
+        self._searches = 0
 
     def at(self, index: int) -> bytes:
         return self._record[self._offsets[index] : self._offsets[index + 1]]
 
     def count_before(self, row: bytes) -> int:
+        self._searches += 1
+        if self._searches > _PACKED_SEARCHES:
+            return bisect_left(self._rows or self.all(), row)
         return bisect_left(range(len(self._offsets) - 1), row, key=self.at)
 
     def all(self) -> list[bytes]:
@@ -177,17 +183,27 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         if len(leaf.added) > _ADDED_ROWS_MAX or (leaf.added_bytes > _ADDED_BYTES_MAX and len(leaf.added) > 1):
             self._rewrite(number, None)
 
-    def remove(self, row: bytes) -> None:
-        """Remove a row that is present."""
-        leaf = self._leaves[number := bisect_right(self._separators, row)]
-        at = bisect_left(leaf.added, row)
-        if leaf.page is None or leaf.added[at : at + 1] == [row]:
-            row = leaf.added.pop(at)
-            self._changed(number, -1, -len(row) - ROW_BYTES, leaf.added.insert, at, row)
-        else:
+    def remove(self, rows: list[bytes]) -> None:
+        """Remove rows that are present. Each page is read once."""
+        rows, start, separators = sorted(rows), 0, self._separators
+        while start < len(rows):
+            number = bisect_right(separators, rows[start])
+            stop = bisect_left(rows, separators[number], start) if number < len(separators) else len(rows)
+            self._remove_from(number, rows[start:stop])
+            start = stop
+
+    def _remove_from(self, number: int, rows: list[bytes]) -> None:
+        leaf, paged = self._leaves[number], []
+        for row in rows:
+            if leaf.added[(at := bisect_left(leaf.added, row)) : at + 1] == [row]:
+                self._changed(number, -1, -len(row) - ROW_BYTES, leaf.added.insert, at, leaf.added.pop(at))
+            else:
+                paged.append(row)
+        if paged:
+            assert leaf.page is not None
             before = leaf.removed
-            leaf.removed |= 1 << leaf.page.decoded(_PageRows).count_before(row)
-            self._changed(number, -1, 0, setattr, leaf, "removed", before)
+            leaf.removed |= sum([1 << at for at in map(leaf.page.decoded(_PageRows).count_before, paged)])
+            self._changed(number, -len(paged), 0, setattr, leaf, "removed", before)
         if not leaf:
             self._rewrite(number, None)
         elif leaf.page is not None and (leaf.page_length - leaf.removed.bit_count()) * _SPARSE_SHARE < leaf.page_length:

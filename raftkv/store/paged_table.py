@@ -8,6 +8,8 @@ becomes paged in constant time, and moves to disk in short steps. The other elem
   they are in the order of HSCAN.
 
 Sequence numbers are local, and never below the length of the head. In a set they are the positions of the members.
+
+The sum of the rows' hashes is kept up to date, so a digest reads no page. Each snapshot checks the rows against it.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, starmap
 from typing import Any, ClassVar, Final, Self
 from zlib import crc32
 
@@ -37,6 +39,23 @@ _SOLE_REFERENCES: Final = 2
 """Those of an attribute, and of the argument of ``getrefcount``."""
 _LOADING_RECORDS: Final = 4
 """While a value is loaded, changes of its leaves may take this many times the size of the longest record."""
+_BATCH_BYTES: Final = 1024 * 1024
+
+
+def batched(strings: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yield lists that are short enough to hold, and long enough for their elements to share the reads of pages."""
+    batch, size = [], 0
+    for string in strings:
+        batch.append(string)
+        if (size := size + len(string) + ROW_BYTES) >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def make_row(number: int, name: bytes, payload: bytes) -> bytes:
+    return _HEAD.pack(number, len(name)) + name + payload
 
 
 def split_row(row: bytes) -> tuple[bytes, bytes]:
@@ -53,10 +72,14 @@ def number_in(row: bytes) -> int:
     return int.from_bytes(row[:NUMBER_BYTES])
 
 
+def _crc(name: bytes) -> bytes:
+    return crc32(name).to_bytes(_CRC_BYTES)
+
+
 class PagedTable(Journaled):
     """An element is a name with a *payload*: the value of a field, the packed score of a member, or nothing in a set."""
 
-    __slots__ = ("_by_name", "_by_order", "_end", "_paged_content", "_tables", "head")
+    __slots__ = ("_by_name", "_by_order", "_end", "_paged_content", "_tables", "head", "paged_hashes")
     plain_class: ClassVar[type[Any]]
     """The class of the head, whose interface the subclass has."""
     columns: ClassVar[int] = 2
@@ -68,6 +91,8 @@ class PagedTable(Journaled):
         self.head = head
         self._end = self._paged_content = 0
         """The next sequence number, and the total length of the names and payloads outside the head."""
+        self.paged_hashes = 0
+        """The sum of :meth:`element_hash` outside the head."""
         self._use([PagedRows() for _ in range(self._TABLES)])
 
     def _use(self, tables: list[PagedRows]) -> None:
@@ -76,8 +101,13 @@ class PagedTable(Journaled):
     def copy(self) -> Self:
         copy = type(self)(self.head.copy())
         copy._use([table.copy() for table in self._tables])
-        copy._end, copy._paged_content = self._end, self._paged_content
+        copy._end, copy._paged_content, copy.paged_hashes = self._end, self._paged_content, self.paged_hashes
         return copy
+
+    @staticmethod
+    def element_hash(name: bytes, payload: bytes, /) -> int:
+        """Return an element's 128-bit part of a summed digest."""
+        raise NotImplementedError
 
     def _pop_head(self) -> tuple[bytes, bytes]:
         """Remove the last element of the head, and return its name and payload."""
@@ -102,11 +132,23 @@ class PagedTable(Journaled):
 
     def _find(self, name: bytes) -> bytes | None:
         """Return the row of a name that is not in the head."""
-        crc = crc32(name).to_bytes(_CRC_BYTES)
-        for entry in self._by_name.between(crc, crc + _ABOVE):
+        for entry in self._by_name.between(crc := _crc(name), crc + _ABOVE):
             if name_in(row := self._row(entry[_CRC_BYTES:])) == name:
                 return row
         return None
+
+    def _find_all(self, names: set[bytes]) -> list[bytes]:
+        """Return the rows of those names that are outside the head. Each page is read once."""
+        entries = (self._by_name.between(crc, crc + _ABOVE) for crc in sorted({*map(_crc, names)}))
+        return [row for row in self._rows_of(chain.from_iterable(entries)) if name_in(row) in names]
+
+    def _rows_of(self, entries: Iterable[bytes]) -> Iterator[bytes]:
+        return map(self._row, sorted([entry[_CRC_BYTES:] for entry in entries]))
+
+    def intersection(self, names: set[bytes]) -> set[bytes]:
+        """Return those of the names that are present."""
+        found = {name for name in names if name in self.head}
+        return found.union(map(name_in, self._find_all(names - found)))
 
     def names(self) -> Iterator[bytes]:
         """Return the names in insertion order."""
@@ -114,8 +156,8 @@ class PagedTable(Journaled):
 
     def names_by_crc(self, low: int, high: int) -> list[bytes]:
         bounds = (crc.to_bytes(_CRC_BYTES) if crc < _CRC_END else _ABOVE * (_CRC_BYTES + 1) for crc in (low, high))
-        numbers = sorted([entry[_CRC_BYTES:] for entry in self._by_name.between(*bounds)])
-        return [*self._head_names().names_by_crc(low, high), *map(name_in, map(self._row, numbers))]
+        rows = self._rows_of(self._by_name.between(*bounds))
+        return [*self._head_names().names_by_crc(low, high), *map(name_in, rows)]
 
     @property
     def paged_string_bytes(self) -> int:
@@ -124,28 +166,35 @@ class PagedTable(Journaled):
 
     def pieces(self) -> Iterator[bytes]:
         """Return the elements as ``split_container`` does. More may be paged out while they are read."""
-        leaves = filter(None, self._by_order.copy().by_leaf())
-        packed = (pack_parts(chain(*[*zip(*map(split_row, rows), strict=True)][: self.columns])) for rows in leaves)
-        return chain(split_container(self.head), packed)
+        return chain(split_container(self.head), self._paged_pieces(self._by_order.copy(), self.paged_hashes))
+
+    def _paged_pieces(self, table: PagedRows, hashes: int) -> Iterator[bytes]:
+        for rows in filter(None, table.by_leaf()):
+            elements = [*map(split_row, rows)]
+            hashes -= sum(starmap(self.element_hash, elements))
+            yield pack_parts(chain(*[*zip(*elements, strict=True)][: self.columns]))
+        if hashes:
+            raise ValueError("the elements in pages do not match their digest")
 
     # ---------------------------------------------------------------- changing
     def _insert(self, number: int, name: bytes, payload: bytes) -> None:
-        row = _HEAD.pack(number, len(name)) + name + payload
-        self._by_name.add(crc32(name).to_bytes(_CRC_BYTES) + row[:NUMBER_BYTES])
+        self._by_name.add(_crc(name) + number.to_bytes(NUMBER_BYTES))
         self._end = max(self._end, number + 1)
-        self._add_row(row)
+        self._add_row(number, name, payload)
 
-    def _delete(self, row: bytes) -> None:
-        self._by_name.remove(crc32(name_in(row)).to_bytes(_CRC_BYTES) + row[:NUMBER_BYTES])
-        self._remove_row(row)
+    def _delete(self, rows: list[bytes]) -> None:
+        self._by_name.remove([_crc(name_in(row)) + row[:NUMBER_BYTES] for row in rows])
+        self._remove_rows(rows)
 
-    def _add_row(self, row: bytes) -> None:
-        self._by_order.add(row)
-        self._paged_content += len(row) - _HEAD.size
+    def _add_row(self, number: int, name: bytes, payload: bytes) -> None:
+        self._by_order.add(make_row(number, name, payload))
+        self._paged_content += len(name) + len(payload)
+        self.paged_hashes += self.element_hash(name, payload)
 
-    def _remove_row(self, row: bytes) -> None:
-        self._by_order.remove(row)
-        self._paged_content -= len(row) - _HEAD.size
+    def _remove_rows(self, rows: list[bytes]) -> None:
+        self._by_order.remove(rows)
+        self._paged_content -= sum(map(len, rows)) - _HEAD.size * len(rows)
+        self.paged_hashes -= sum(starmap(self.element_hash, map(split_row, rows)))
 
     def _next_number(self) -> int:
         return max(self._end, len(self.head))
@@ -157,9 +206,9 @@ class PagedTable(Journaled):
             return not is_in_head
         if (row := self._find(name)) is None:
             self._insert(self._next_number(), name, payload)
-        elif (changed := row[: _HEAD.size + len(name)] + payload) != row:
-            self._remove_row(row)
-            self._add_row(changed)
+        elif row[_HEAD.size + len(name) :] != payload:
+            self._remove_rows([row])
+            self._add_row(number_in(row), name, payload)
         return row is None
 
     # ---------------------------------------------------------------- savepoints
@@ -227,9 +276,9 @@ class PagedTable(Journaled):
             if table.paged_bytes:
                 table.load_page()
                 return 0
-        for row in self._by_order.first_leaf():
+        for row in (rows := self._by_order.first_leaf()):
             self._put_head(*split_row(row))
-            self._delete(row)
+        self._delete(rows)
         return 0
 
     # ---------------------------------------------------------------- loading

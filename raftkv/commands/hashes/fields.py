@@ -298,7 +298,7 @@ def _random_fields(ctx: Context, fields: HashValue | LiveFields, count: int) -> 
     """Draw ``count`` distinct fields, or ``-count`` with replacement."""
     if type(fields) is not LiveFields:
         drawn = [draw(ctx.rng, len(fields))] if count == -1 else positions(ctx.rng, len(fields), count)
-        require_each(ctx, fields.names_at, drawn)
+        require_each(ctx, fields, fields.names_at, drawn)
         return fields.names_at(drawn)
     stored, live = fields.stored, len(fields)
     # A position among the live fields can be found only by visiting all. So draw among all fields, and skip the expired.
@@ -338,7 +338,7 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     ctx.require_elements(min(count, len(fields)), PAIR_BYTES, of=(fields,))
     if with_values and count > 0 and not isinstance(fields, LiveFields):  # this case only saves lookups
         drawn = positions(ctx.rng, len(fields), count)
-        require_each(ctx, lambda at: fields.items_at(at)[0], drawn)
+        require_each(ctx, fields, lambda at: fields.items_at(at)[0], drawn)
         return Pairs(fields.items_at(drawn))
     picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)

@@ -184,7 +184,7 @@ def _weighted(scores: Mapping[bytes, float], weight: float) -> Iterable[tuple[by
     return zip(scores, map(_weighted_score, scores.values(), repeat(weight)), strict=True)
 
 
-def _union(request: Request) -> Folded:
+def _union(_ctx: Context, request: Request) -> Folded:
     smallest, *others = _by_size(request)
     folded, aggregate = dict(_weighted(*smallest)), request.aggregate
     for other in others:
@@ -194,10 +194,10 @@ def _union(request: Request) -> Folded:
     return folded
 
 
-def _intersection(request: Request) -> Folded:
+def _intersection(ctx: Context, request: Request) -> Folded:
     smallest, *others = _by_size(request)
     first, *rest = sorted(request.sets, key=len)
-    folded, aggregate = dict(compress(_weighted(*smallest), select_members(first, rest, True))), request.aggregate
+    folded, aggregate = dict(compress(_weighted(*smallest), select_members(ctx, first, rest, True))), request.aggregate
     for scores, weight in others:
         is_unscored = type(scores) is _Unscored
         for member, value in folded.items():
@@ -206,12 +206,12 @@ def _intersection(request: Request) -> Folded:
     return folded
 
 
-def _difference(request: Request) -> Folded:
+def _difference(ctx: Context, request: Request) -> Folded:
     first, *others = request.sets
-    return dict(compress(request.inputs[0].items(), select_members(first, others, False)))
+    return dict(compress(request.inputs[0].items(), select_members(ctx, first, others, False)))
 
 
-Fold: TypeAlias = Callable[[Request], Folded]
+Fold: TypeAlias = Callable[[Context, Request], Folded]
 
 
 def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
@@ -219,7 +219,7 @@ def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
     held = inputs if fold is _union else [min(inputs, key=len) if fold is _intersection else inputs[0]]
     ctx.require_elements(sum(map(len, held)), PAIR_BYTES + ELEMENT_BYTES, of=inputs)
     require_strings(ctx, chain.from_iterable(held))
-    return fold(request)
+    return fold(ctx, request)
 
 
 def _reply(ctx: Context, argv: Argv, fold: Fold) -> Reply:

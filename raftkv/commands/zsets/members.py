@@ -19,7 +19,7 @@ from raftkv.commands.events import ZSET, emits, multi_pop_events
 from raftkv.commands.hash_scan import SMALL_MAX, alternated, scan_cost, scan_page
 from raftkv.commands.held_values import scan_budget
 from raftkv.commands.key_finders import counted_keys
-from raftkv.commands.paged_reads import require_each, require_span, require_strings
+from raftkv.commands.paged_reads import require_each, require_lookups, require_span, require_strings
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
@@ -347,6 +347,7 @@ def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) 
     """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
     count = min(count, size := len(zset))
     ctx.take_elements(count, PAIR_BYTES, of=(zset,))
+    require_lookups(ctx, count, zset)
     require_span(ctx, zset, *(span := (0, count) if lowest else (size - count, size)))
     popped = zset.pop_span(*span) if lowest else zset.pop_span(*span)[::-1]
     if popped:
@@ -442,7 +443,7 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
         return []
     ctx.require_elements(min(count, len(zset)), PAIR_BYTES, of=(zset,))
     drawn = positions(ctx.rng, len(zset), count)
-    require_each(ctx, lambda at: zset.items_at(at)[0][:1], drawn)
+    require_each(ctx, zset, lambda at: zset.items_at(at)[0][:1], drawn)
     entries = zset.items_at(drawn)
     check_repeated(count, (member for member, _ in entries))
     return Pairs(entries) if with_scores else [member for member, _ in entries]

@@ -13,8 +13,8 @@ from typing import Any, Final, Literal, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
-from raftkv.commands.held_values import may_be_paged, scan_budget
-from raftkv.commands.paged_reads import require_span
+from raftkv.commands.held_values import scan_budget
+from raftkv.commands.paged_reads import require_lookups, require_span
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand, Growth
@@ -256,11 +256,13 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     start, stop = span_of(ctx, zset, bounds)
     if (removed := stop - start) <= 0:
         return 0
-    if may_be_paged(ctx):  # which bounds the pages that are changed
-        ctx.require_elements(removed, PAIR_BYTES)
     ctx.hold_memory(removed * PAIR_BYTES)
-    zset.remove_span(start, stop)
-    ctx.db.touch_or_drop(key, zset)
+    if removed == len(zset):
+        ctx.db.delete(key)
+    else:
+        require_lookups(ctx, removed, zset)
+        zset.remove_span(start, stop)
+        ctx.db.touch(key)
     return removed
 
 

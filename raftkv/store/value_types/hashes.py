@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, islice, tee
+from itertools import chain, islice, starmap, tee
 from typing import ClassVar, Final, TypeAlias
-
-from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
 
 from raftkv.fast import HashValue
 from raftkv.fast.plain_rdb import PAIRS
@@ -57,7 +55,7 @@ class HashType(TableType[HashValue]):
         return chain.from_iterable(zip(names, map(value.__getitem__, again), strict=True))
 
     def element_hashes(self, value: HashValue, /) -> Iterable[int]:
-        return (xxh3_128_intdigest(content, xxh3_64_intdigest(name)) for name, content in value.items())
+        return starmap(PagedHash.element_hash, value.items())
 
     def plain_string_bytes(self, value: HashValue, /) -> int:
         return sum(map(len, value)) + sum(map(len, value.values()))

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from typing import ClassVar, Final
-
-from xxhash import xxh3_128_intdigest
 
 from raftkv.fast import IndexedSet
 from raftkv.store.listpack import integer_in
@@ -48,7 +46,7 @@ class SetType(TableType[IndexedSet]):
         return in_order(value)
 
     def element_hashes(self, value: IndexedSet, /) -> Iterable[int]:
-        return map(xxh3_128_intdigest, value)
+        return map(PagedSet.element_hash, value, repeat(b""))
 
     def plain_string_bytes(self, value: IndexedSet, /) -> int:
         return sum(map(len, value))

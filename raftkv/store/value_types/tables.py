@@ -34,7 +34,7 @@ class TableType(ContainerType[T]):
 
     @abstractmethod
     def element_hashes(self, value: T, /) -> Iterable[int]:
-        """Return a 128-bit hash of each element."""
+        """Return :meth:`PagedTable.element_hash` for each element of a container in memory."""
 
     def string_bytes(self, value: Any, /) -> int:
         """Like :meth:`plain_string_bytes`, for any value. No page is read."""
@@ -51,7 +51,8 @@ class TableType(ContainerType[T]):
             or self.string_bytes(value) <= _SORTED_BYTES_MAX
         ):
             return None
-        return (sum(self.element_hashes(value)) % (1 << 8 * _DIGEST_BYTES)).to_bytes(_DIGEST_BYTES, "little")
+        plain, paged = (value.head, value.paged_hashes) if isinstance(value, PagedTable) else (value, 0)
+        return (sum(self.element_hashes(plain), paged) % (1 << 8 * _DIGEST_BYTES)).to_bytes(_DIGEST_BYTES, "little")
 
     def in_memory(self, value: T, /) -> T:
         """Return a value, or a copy of ``value_class`` if it is paged."""

@@ -11,8 +11,6 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
-from xxhash import xxh3_128_intdigest
-
 from raftkv.fast import ZSet
 from raftkv.fast.plain_rdb import SCORED
 from raftkv.store.paged_containers import PagedZSet
@@ -93,7 +91,7 @@ class SortedSetType(TableType[ZSet]):
         return chain((scores,), map(itemgetter(0), value.items()))
 
     def element_hashes(self, value: ZSet, /) -> Iterable[int]:
-        return (xxh3_128_intdigest(_SCORE.pack(score) + member) for member, score in value.scores.items())
+        return (PagedZSet.element_hash(member, _SCORE.pack(score)) for member, score in value.scores.items())
 
     def plain_string_bytes(self, value: ZSet, /) -> int:
         return sum(map(len, value.scores))

@@ -14,6 +14,7 @@ from raftkv.commands.registry import lookup
 from raftkv.commands.scripts import runtime
 from raftkv.fast import ListValue
 from raftkv.machine.batch import PLAIN, TXN
+from raftkv.store.cold import is_cold
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Keyspace
 from tests.repetition import each_once, in_soak, scaled, soak_after
@@ -83,12 +84,14 @@ def test_the_count_of_field_ttls_is_restored_after_a_branch_was_dropped():
     twins.compare()
 
 
-def test_an_error_in_a_reply_keeps_no_old_value_alive():
-    node = Node(PROFILES["tiered"])
-    node.machine.tier.spill(node.machine.keyspace)
-    replies = node.send(TXN, commands("SET string new; BF.RESERVE new nonsense 1"))
-    assert replies[1].__context__ is None
-    node.machine.tier.spill(node.machine.keyspace)  # which fails if a record outlives its key
+def test_a_savepoint_that_has_ended_keeps_no_old_value_alive():
+    machine = Node(PROFILES["tiered"]).machine
+    machine.tier.spill(machine.keyspace)
+    assert is_cold(machine.keyspace.databases[0].stored(b"string"))
+    savepoint = Savepoint(machine.keyspace)  # the frames of an exception can keep it, as this one does
+    machine.keyspace.databases[0].set(b"string", b"new")
+    savepoint.commit()
+    machine.tier.spill(machine.keyspace)  # which fails if a record outlives its key
 
 
 def test_two_databases_do_not_get_back_one_container_that_a_third_has_spilled():

@@ -55,7 +55,8 @@ def test_paged_rows_are_a_sorted_set_that_can_be_rolled_back(seed, monkeypatch):
         saved = model[:] if rng.random() < 0.3 and rows.save(log := []) else None
         for _ in range(rng.randrange(60)):
             if model and rng.random() < (0.8 if step % 50 > 35 else 0.3):
-                rows.remove(model.pop(rng.choice((0, rng.randrange(len(model))))))
+                many = min(rng.choice((1, 1, 1, 9)), len(model))
+                rows.remove([model.pop(rng.choice((0, rng.randrange(len(model))))) for _ in range(many)])
             elif (row := some_row()) not in model:
                 rows.add(row)
                 insort(model, row)
@@ -75,8 +76,7 @@ def test_paged_rows_are_a_sorted_set_that_can_be_rolled_back(seed, monkeypatch):
         assert sorted(rows.between(low, high)) == [row for row in model if low <= row < high]
         assert [*rows.span(start, stop)] == model[start:stop]
         assert ([*rows], [*rows.copy()], len(rows)) == (model, model, len(model))
-    for row in model:
-        rows.remove(row)
+    rows.remove(model)
     assert (rows.added_bytes, rows.paged_bytes, rows.fixed_bytes) == (0, 0, PagedRows().fixed_bytes)
 
 
@@ -317,8 +317,57 @@ def test_with_tiering_one_command_visits_a_limited_number_of_members():
     )
     node.apply(memory.jobs_group(JobLimits(False, (), 1 << 30, 512 * KIB, 2 * MIB)))
     assert "smaller search area" in str(node.send(["GEOSEARCH k FROMLONLAT -179.5 -85 BYRADIUS 90 km"])[0])
-    assert [reply.code for reply in node.send(["ZREMRANGEBYRANK k 0 -2", "ZINTERCARD 2 k k"])] == ["OOM"] * 2
+    assert node.send(["ZINTERCARD 2 k k"])[0].code == "OOM"
+    assert "may look up or remove 10000" in str(node.send(["ZREMRANGEBYRANK k 0 -2"])[0])
     assert node.send(["ZINTERCARD 2 k k LIMIT 9", "ZREMRANGEBYRANK k 0 9999", "ZCARD k"]) == [9, 10_000, 20_000]
+
+
+BULK = {
+    "hash": "HRANDFIELD k 10001; HRANDFIELD k -10001; HRANDFIELD k 10001 WITHVALUES",
+    "set": "SRANDMEMBER k 10001; SINTERSTORE c k k; SDIFF k k; SINTERCARD 2 k k; SUNION k k; SPOP k 10001",
+    "zset": "ZRANDMEMBER k 10001; ZINTERCARD 2 k k; ZDIFFSTORE c 2 k k; ZPOPMIN k 10001; ZMPOP 1 k MAX COUNT 10001; "
+    "ZREMRANGEBYSCORE k 3 90; ZREMRANGEBYRANK k 1 -1",
+}
+
+
+def with_short_elements(kind, store, maxmemory):
+    node = Node()
+    node.machine.keyspace.databases[0].set(b"k", short_elements(kind, range(12_000)))
+    node.apply(memory.jobs_group(JobLimits(False, (), 1 << 30, maxmemory, 1 << 30)))
+    if store is not None:
+        node.machine.keyspace.databases[0].page_out(store, b"k", 1 << 30)
+        store.pager.flush()
+    return node
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_lookups_in_a_collection_larger_than_memory_are_limited(kind):
+    node = with_short_elements(kind, None, MIB)
+    before = value_digest(node.value())
+    assert all("may look up or remove 10000" in str(reply) for reply in node.send(BULK[kind].split(";")))
+    assert value_digest(node.value()) == before
+
+
+@pytest.mark.parametrize(("kind", "call"), [(kind, call) for kind, calls in BULK.items() for call in calls.split("; ")])
+def test_the_lookups_of_one_command_share_their_reads(kind, call):
+    store = new_store(2 * KIB)
+    paged, plain = (with_short_elements(kind, each, 64 * MIB) for each in (store, None))
+    pages = store.pager.stubs
+    assert encode(paged.send([call]), 3) == encode(plain.send([call]), 3)
+    assert not isinstance(plain.send([call])[0], CommandError)
+    assert store.reads < 8 * pages < 10_000
+
+
+def test_removing_every_member_by_range_reads_no_page():
+    node = with_short_elements("zset", store := new_store(2 * KIB), MIB)
+    assert node.send(["ZREMRANGEBYRANK k 0 -1", "EXISTS k"]) == [12_000, 0]
+    assert store.reads == 0
+
+
+def test_a_pop_counts_the_long_members_that_would_fill_the_gaps():
+    node = Node(None, 4 * MIB)
+    node.send([f"SADD k {' '.join(map(str, range(50_000)))}", *map(FILLS["set"], range(300))])
+    assert node.send(["SPOP k 300"])[0].code == "OOM"
 
 
 @pytest.mark.parametrize(
@@ -434,6 +483,16 @@ def test_a_lack_of_memory_while_elements_move_changes_nothing(kind, monkeypatch)
 
 
 # ------------------------------------------------------------------ digests
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_summed_digest_reads_no_page_but_a_snapshot_notices_a_lost_row(kind):
+    value = with_short_elements(kind, store := new_store(2 * KIB), MIB).value()
+    assert value_digest(value) == value_digest(short_elements(kind, range(12_000)))
+    assert store.reads == 0
+    value._by_order.remove(value._by_order.first_leaf()[:1])
+    with pytest.raises(ValueError, match="do not match their digest"):
+        [*value.pieces()]
+
+
 @pytest.mark.parametrize("kind", FILLS)
 def test_a_summed_digest_ignores_the_order_and_nothing_else(kind):
     numbers = range(10_001)
