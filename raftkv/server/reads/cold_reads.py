@@ -8,7 +8,7 @@ A pipeline runs in slices of about :data:`SLICE_BYTES` of cold values, and memor
 command or a transaction is atomic, so it needs all its values in memory at once. So does a tracking client's pipeline.
 
 Which page of a collection a command needs shows only when it runs. A single command in a shared batch is therefore stopped
-at its first page, and runs again once that has arrived. It waits for any others on the event loop.
+at each of its first two pages, and runs again once that has arrived. It waits for any others on the event loop.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ MAKE_ROOM_BYTES: Final = 256 * 1024
 periodic step handles the remainder.
 """
 _PAGES_AT_ONCE: Final = 32
+_PAGE_ROUNDS: Final = 2
+"""A lookup by name reads a page of the index, and then one of the elements."""
 
 Rerun: TypeAlias = Callable[[list["PendingRequest"], RaftKVError | None], None]
 """Runs requests that have already passed their gate, or fails them with the error."""
@@ -141,15 +143,19 @@ class ColdReads:
 
     def deferring_pager(self) -> Pager | None:
         """Return the pager, if there are pages for which a row may be stopped and given to :meth:`hold_for_pages`."""
+        if (resumed := self._resumed) is not None:
+            return resumed.pager if resumed.rounds < _PAGE_ROUNDS else None
         store = self._prefetcher.store
-        return store.pager if store is not None and store.pager.stubs and self._resumed is None else None
+        return store.pager if store is not None and store.pager.stubs else None
 
     def hold_for_pages(self, batch: SharedBatch, stubs: list[ColdValue], rerun: Rerun) -> None:
         """Take over rows that each need a page. They run again in groups, so that few records are held at once."""
         for start in range(0, len(stubs), _PAGES_AT_ONCE):
             rows = range(start, min(start + _PAGES_AT_ONCE, len(stubs)))
             wait = _Wait(batch if len(rows) == len(stubs) else batch.select(rows), rerun)
-            wait.pager = stubs[0].store.pager
+            wait.pager, wait.rounds = stubs[0].store.pager, 1
+            if (earlier := self._resumed) is not None:
+                wait.records, wait.rounds = {**earlier.records}, earlier.rounds + 1
             self._fetch(wait, [*dict.fromkeys(stubs[start : rows.stop])], len(rows))
 
     def follows(self, request: PendingRequest, rerun: Rerun) -> bool:

@@ -386,9 +386,22 @@ def test_rows_wait_for_their_pages_while_the_others_are_answered(paged):
     expected = [value_of(b"7"), b"1", value_of(b"a"), [value_of(b"7"), value_of(b"8")]]
     expected += [value_of(b"%d" % at) for at in range(20, 90)]
     assert [client.got for client in clients[1:]] == [[encode(reply, 2)] for reply in expected]
-    assert (paged.store.reads, paged.prefetcher.hits, paged.prefetcher.misses) == (73, 2, 73)
+    assert (paged.store.reads, paged.prefetcher.hits, paged.prefetcher.misses) == (73, 2, 74)
     assert sum(count for count, _ in paged.counted) == len(lines)
     assert (paged.store.pager.defers, paged.store.pager.fetched) == (False, {})
+
+
+def test_a_lookup_by_name_reads_neither_of_its_pages_on_the_event_loop(world):
+    for at in range(100):
+        world.write([b"HSET", b"k", b"%d" % at, value_of(b"%d" % at)])
+    world.store.pager.page_bytes = 16
+    while world.db.page_out(world.store, b"k", 1 << 20):
+        world.store.pager.flush()
+    world.store.reads = world.prefetcher.misses = 0
+    clients = read_rows(world, [f"HGET k {at}" for at in range(0, 100, 2)])
+    world.finish_jobs()
+    assert [client.got for client in clients] == [[encode(value_of(b"%d" % at), 2)] for at in range(0, 100, 2)]
+    assert world.store.reads == world.prefetcher.misses == 100
 
 
 @pytest.mark.parametrize(
