@@ -166,6 +166,12 @@ class Redis:
         self.socket.close()
 
 
+def is_listening(path: Path) -> bool:
+    """The file alone does not show this, because it is created before the server listens."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
+
+
 @pytest.fixture(scope="module")
 def redis_socket() -> Iterator[Path]:
     program = shutil.which("redis-server")
@@ -179,7 +185,7 @@ def redis_socket() -> Iterator[Path]:
         )
         try:
             deadline = time.monotonic() + START_SECONDS_MAX
-            while not path.exists():
+            while not is_listening(path):
                 assert process.poll() is None, "redis-server did not start"
                 assert time.monotonic() < deadline, "redis-server did not open its socket"
                 time.sleep(0.01)
