@@ -3,6 +3,8 @@
 It is a B-tree of one level, whose leaves buffer their changes. A leaf has an immutable page, a mask of the rows that have
 been removed from it, and a list of the rows that have been added. So a lookup reads at most one page, an insertion reads
 none, and many scattered changes share the rewriting of a page.
+
+If a few bytes of each row are random, a leaf can keep them in memory as *tags*. A lookup of a missing row then reads no page.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate, chain, compress, pairwise
+from operator import itemgetter
 from typing import Any, Final
 
 from raftkv.fast.containers.zsets import FenwickTree
@@ -66,10 +69,12 @@ class _PageRows:
 
 
 class _Leaf:
-    __slots__ = ("added", "added_bytes", "page", "page_length", "removed")
+    __slots__ = ("added", "added_bytes", "page", "page_length", "removed", "tags")
 
-    def __init__(self, added: list[bytes], page: Page | None = None, page_length: int = 0, removed: int = 0) -> None:
-        self.page, self.page_length, self.removed = page, page_length, removed
+    def __init__(
+        self, added: list[bytes], page: Page | None = None, page_length: int = 0, tags: bytes = b"", removed: int = 0
+    ) -> None:
+        self.page, self.page_length, self.tags, self.removed = page, page_length, tags, removed
         self.added, self.added_bytes = added, sum(map(len, added)) + ROW_BYTES * len(added)
 
     def __len__(self) -> int:
@@ -89,13 +94,24 @@ class _Leaf:
         return sorted(rows + self.added) if self.added else rows
 
 
-class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators")):
+class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators", "_tag")):
     """In a savepoint, ``_before`` has the inverse of each change. It refers to pages instead of holding their rows."""
 
-    __slots__ = ("_counts", "_leaves", "_length", "_next", "_separators", "added_bytes", "fixed_bytes", "paged_bytes")
+    __slots__ = (
+        "_counts",
+        "_leaves",
+        "_length",
+        "_next",
+        "_separators",
+        "_tag",
+        "added_bytes",
+        "fixed_bytes",
+        "paged_bytes",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, tag: slice | None = None) -> None:
         super().__init__()
+        self._tag = tag
         self._leaves = [_Leaf([])]
         self._separators: list[bytes] = []
         """The lowest row that each leaf but the first may hold."""
@@ -106,8 +122,8 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         """The memory that :meth:`write_next` can free, and the rest."""
 
     def copy(self) -> PagedRows:
-        copy = PagedRows()
-        copy._leaves = [_Leaf(leaf.added[:], leaf.page, leaf.page_length, leaf.removed) for leaf in self._leaves]
+        copy = PagedRows(self._tag)
+        copy._leaves = [_Leaf(one.added[:], one.page, one.page_length, one.tags, one.removed) for one in self._leaves]
         copy._separators, copy._length = self._separators[:], self._length
         copy.paged_bytes, copy.added_bytes, copy.fixed_bytes = self.paged_bytes, self.added_bytes, self.fixed_bytes
         return copy
@@ -127,12 +143,15 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         for leaf in leaves:
             yield leaf.rows(None if leaf.page is None else next(records))
 
-    def between(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """Yield the rows from ``low`` to below ``high``, in no particular order. A page is read only once it is needed."""
+    def between(self, low: bytes, high: bytes, tag: bytes = b"") -> Iterator[bytes]:
+        """Yield the rows from ``low`` to below ``high``, in no particular order. A page is read only once it is needed.
+
+        Give a ``tag`` only if all those rows have it.
+        """
         for leaf in self._leaves[bisect_right(self._separators, low) : bisect_left(self._separators, high) + 1]:
             if added := leaf.added:
                 yield from added[bisect_left(added, low) : bisect_left(added, high)]
-            if leaf.page is not None:
+            if leaf.page is not None and tag in leaf.tags:
                 rows = leaf.page.decoded(_PageRows)
                 for at in range(rows.count_before(low), leaf.page_length):
                     if (row := rows.at(at)) >= high:
@@ -228,13 +247,17 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         if pager is not None and is_small and stop < len(leaves) and leaves[stop].paged_bytes <= 2 * page_bytes:
             rows, stop = rows + leaves[stop].rows(), stop + 1
         runs = _cut(rows, page_bytes)
-        new = [_Leaf(run) if pager is None else _Leaf([], Page(pager, _pack(run)), len(run)) for run in runs]
+        new = [_Leaf(run) if pager is None else self._paged_leaf(pager, run) for run in runs]
         if new or len(leaves) == 1:
             separators = [_separator(lower[-1], upper[0]) for lower, upper in pairwise(runs)]
             self._splice(slice(number, stop), new or [_Leaf([])], slice(number, stop - 1), separators)
         else:
             self._splice(slice(number, stop), [], slice(max(number - 1, 0), max(number, 1)), [])
         return len(new)
+
+    def _paged_leaf(self, pager: Pager, rows: list[bytes]) -> _Leaf:
+        tags = b"" if self._tag is None else b"".join(map(itemgetter(self._tag), rows))
+        return _Leaf([], Page(pager, _pack(rows)), len(rows), tags)
 
     def _splice(self, of_leaves: slice, leaves: list[_Leaf], of_separators: slice, separators: list[bytes]) -> None:
         for sign, some, between in (
@@ -243,7 +266,7 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         ):
             self.added_bytes += sign * sum([leaf.added_bytes for leaf in some])
             self.paged_bytes += sign * sum([leaf.paged_bytes for leaf in some])
-            self.fixed_bytes += sign * (_LEAF_BYTES * len(some) + sum(map(len, between)))
+            self.fixed_bytes += sign * (sum([_LEAF_BYTES + len(leaf.tags) for leaf in some]) + sum(map(len, between)))
         is_same = len(leaves) == 1 == of_leaves.stop - of_leaves.start
         self._counts = self._counts if is_same else None
         self._replace(self._leaves, of_leaves, leaves)

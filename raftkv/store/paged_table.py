@@ -30,6 +30,8 @@ from raftkv.util.undo import Journaled, UndoLog, undo
 
 NUMBER_BYTES: Final = 8
 _CRC_BYTES: Final = 4
+_TAG: Final = slice(2, _CRC_BYTES)
+"""The low half of the CRC, which differs between the names in a page."""
 _CRC_END: Final = 1 << 32
 _HEAD: Final = struct.Struct(">QI")
 """The sequence number and the length of the name."""
@@ -93,7 +95,7 @@ class PagedTable(Journaled):
         """The next sequence number, and the total length of the names and payloads outside the head."""
         self.paged_hashes = 0
         """The sum of :meth:`element_hash` outside the head."""
-        self._use([PagedRows() for _ in range(self._TABLES)])
+        self._use([PagedRows(), PagedRows(_TAG), *[PagedRows() for _ in range(2, self._TABLES)]])
 
     def _use(self, tables: list[PagedRows]) -> None:
         self._tables, (self._by_order, self._by_name) = tables, tables[:2]
@@ -132,14 +134,14 @@ class PagedTable(Journaled):
 
     def _find(self, name: bytes) -> bytes | None:
         """Return the row of a name that is not in the head."""
-        for entry in self._by_name.between(crc := _crc(name), crc + _ABOVE):
+        for entry in self._by_name.between(crc := _crc(name), crc + _ABOVE, crc[_TAG]):
             if name_in(row := self._row(entry[_CRC_BYTES:])) == name:
                 return row
         return None
 
     def _find_all(self, names: set[bytes]) -> list[bytes]:
         """Return the rows of those names that are outside the head. Each page is read once."""
-        entries = (self._by_name.between(crc, crc + _ABOVE) for crc in sorted({*map(_crc, names)}))
+        entries = (self._by_name.between(crc, crc + _ABOVE, crc[_TAG]) for crc in sorted({*map(_crc, names)}))
         return [row for row in self._rows_of(chain.from_iterable(entries)) if name_in(row) in names]
 
     def _rows_of(self, entries: Iterable[bytes]) -> Iterator[bytes]:

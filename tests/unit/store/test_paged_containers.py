@@ -358,6 +358,13 @@ def test_the_lookups_of_one_command_share_their_reads(kind, call):
     assert store.reads < 8 * pages < 10_000
 
 
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_lookup_of_a_missing_name_seldom_reads_a_page(kind):
+    value = with_short_elements(kind, store := new_store(2 * KIB), MIB).value()
+    assert not any(b"missing %d" % at in value for at in range(1000))
+    assert store.reads < 20
+
+
 def test_removing_every_member_by_range_reads_no_page():
     node = with_short_elements("zset", store := new_store(2 * KIB), MIB)
     assert node.send(["ZREMRANGEBYRANK k 0 -1", "EXISTS k"]) == [12_000, 0]
