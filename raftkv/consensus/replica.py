@@ -459,7 +459,7 @@ class Replica:
         if self.isolation.update(self.leader_id):
             self._fail_pending(Cause.CUT_OFF)
             self.reads.fail_all(Cause.WAIT_HOPELESS.error())
-        if core.monotonic() >= self._compact_due:
+        if core.monotonic() >= self._compact_due and not self.verifier.delays_snapshot:
             self._compact_due = core.monotonic() + COMPACT_CHECK_S
             self.retention.tick()
         if core.log.buffered_count:

@@ -9,6 +9,7 @@ from chaos.sim.simulation import pinned, run_checked
 from chaos.sim.variants.divergence import DivergenceSimulation
 from raftkv.consensus.repair import verification
 from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_AFTER_FAILURE_S, PERIOD_S, RETRY_S, DigestVerifier
+from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.transport.messages import DigestRequest
 from raftkv.machine.sessions import Session
 from tests.repetition import in_soak, scaled, soak_after
@@ -96,6 +97,23 @@ def test_an_idle_cluster_is_compared_again_within_ten_minutes(make, monkeypatch,
     group.run(5)
     assert leader.outcomes == ["agreed"] * 2
     assert PERIOD_S < 600
+
+
+@pytest.mark.parametrize("has_ram", [False, True])
+def test_digests_and_snapshots_take_turns_when_ram_is_short(make, has_ram):
+    group, overlaps, snapshots = make(interval=1), 0, set()
+    for member in group.members.values():
+        member.snapshot_s = lambda: 0.7
+        member.replica.verifier.has_ram_for_two_forks = lambda: has_ram
+        member.replica.retention._limits = member.replica.retention._policy = CompactionPolicy(entries=20)
+    for _ in range(200):
+        group.submit()
+        group.run(0.1)
+        for replica in (member.replica for member in group.members.values()):
+            overlaps += replica.snapshots.is_writing and replica.verifier._digester.running
+        snapshots.add(group.leader().replica.snapshots.index)
+    assert bool(overlaps) == has_ram
+    assert min(len(snapshots), *[member.outcomes.count("agreed") for member in group.members.values()]) > 3
 
 
 def test_the_cpu_budget_overrides_the_digest_interval(make):

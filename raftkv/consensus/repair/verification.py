@@ -17,6 +17,9 @@ What scripts and hooks write is compared continuously (:mod:`raftkv.consensus.re
 digest back until that comparison has reached the round's entry, so that a majority does not undo results that a leader
 has acknowledged.
 
+A digest and a snapshot each run in a fork, which may come to hold a copy of the state. A member without RAM for both lets
+them take turns, unless digests differ.
+
 Any message may be lost. That leaves a round undecided at some members, and the leader opens another.
 """
 
@@ -105,6 +108,7 @@ class DigestVerifier:
         self._digester: Digester | None = None
         self._takes_part: Callable[[str], bool] = lambda _peer: False
         self._interval = 0
+        self.has_ram_for_two_forks: Callable[[], bool] = lambda: True
         self._rounds: dict[tuple[int, int], _Round] = {}
         """Recent rounds by (leader's term, round number)."""
         self._opened = 0
@@ -144,6 +148,18 @@ class DigestVerifier:
     def _peers(self) -> list[str]:
         return [peer for peer in self._core.other_members if self._takes_part(peer)]
 
+    @property
+    def waits_for_snapshot(self) -> bool:
+        """Whether this member computes no digest until its snapshot has been written."""
+        if not self._snapshots.is_pending or self._core.dispute or self.has_ram_for_two_forks():
+            return False
+        return all(len({*one.digests.values()}) <= 1 for one in self._rounds.values())
+
+    @property
+    def delays_snapshot(self) -> bool:
+        """Whether an automatic snapshot must wait for this member's digest."""
+        return self._digester is not None and self._digester.running and not self.has_ram_for_two_forks()
+
     # ------------------------------------------------------------ opening rounds
     def tick(self) -> None:
         """Collect this replica's state digest if it has been computed. On the leader, start a digest comparison when
@@ -164,7 +180,7 @@ class DigestVerifier:
         elif not (core.apply_paused or self._held):
             if self._needs_round(digester.cpu_s):
                 self._ask_for_round()
-            elif core.is_leader and self._is_due(digester.cpu_s):
+            elif core.is_leader and self._is_due(digester.cpu_s) and not self.waits_for_snapshot:
                 self.open_round()
         self._release(is_forced=False)
 
@@ -262,7 +278,9 @@ class DigestVerifier:
         requested one, :attr:`due_index`.
         """
         self.due_index = 0
-        if self._digester is not None and not self._digester.running and not self._core.apply_paused:
+        if self._digester is not None and not (
+            self._digester.running or self._core.apply_paused or self.waits_for_snapshot
+        ):
             self._own, self._is_unfinished = self._due, True
             self._digester.start()
 

@@ -146,12 +146,14 @@ class Integrity(Component):
     def verify(self) -> None:
         """Start comparing the state digests of all replicas now.
 
-        Raises CommandError if this node is not the leader or is still computing a digest.
+        Raises CommandError if this node is not the leader or cannot compute a digest now.
         """
         if not self._replica.core.is_leader:
             raise CommandError("only the leader starts a comparison; nothing was done, send the command to the leader")
         if self._digester.running:
             raise CommandError("a comparison is in progress; nothing was done, try again", code="TRYAGAIN")
+        if self._replica.verifier.waits_for_snapshot:
+            raise CommandError("a snapshot is using the spare RAM; nothing was done, try again", code="TRYAGAIN")
         self._replica.verifier.open_round()
 
     def keep_state(self) -> None:

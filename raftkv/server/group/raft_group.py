@@ -176,6 +176,7 @@ class RaftGroup(Component):
             self.events.alarms_changed.emit,
         )
         self.integrity = Integrity(raft.replica, machine, raft.replica.apply_recovery.understands, log)
+        raft.replica.verifier.has_ram_for_two_forks = lambda: self.memory.available >= 3 * self.memory.resident_bytes
         self.tier_switch = TierSwitch(self.tier, self.memory, machine, raft, self.calls, self._versions)
         self.disk_monitor.tier_engine = lambda: disk.tier.engine
         self.shards = ShardService(
