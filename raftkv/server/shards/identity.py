@@ -78,7 +78,9 @@ class IdentityCheck:
         if self._replaces(expected) and self.replaced != expected and not self._is_confirming:
             self._is_confirming = True  # a node that is still applying its log looks the same
             self._replica.read_barrier(partial(self._confirm, expected))
-        return f"{problem}; unless it is still starting, it has lost the shard's data: {_REMEDY}"
+        if self.loss:
+            return f"{problem}; it has lost the shard's data: {_REMEDY}"
+        return f"{problem}, or has yet to apply its log"
 
     @property
     def loss(self) -> str:

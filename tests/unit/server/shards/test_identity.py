@@ -60,7 +60,10 @@ def test_a_node_that_is_only_behind_keeps_serving():
     world = World(2)
     state, check = world[1].state, check_of(world, 1)
     state.number = None
-    assert check.refusal(world.node(0).view.identity(1))
+    assert (
+        check.refusal(world.node(0).view.identity(1))
+        == "is not in shard 1 of this cluster, or has yet to apply its log"
+    )
     state.number = 1
     world.wait(1)
     assert "shard has lost its data" not in world.events
