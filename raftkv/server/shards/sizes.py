@@ -103,10 +103,16 @@ async def exact_sizes(replica: Replica, slots: range) -> tuple[dict[int, int], i
 
 
 def total_size(keyspace: Keyspace) -> tuple[int, int]:
-    """Return the number of keys, and their bytes as extrapolated from at most TOTAL_SAMPLES of them."""
+    """Return the number of keys, and their bytes: as accounted, or else as extrapolated from TOTAL_SAMPLES keys."""
     databases, size = used_databases(keyspace), 0
     keys = sum(database.size for database in databases)
     for database in databases:
+        ledger = database.ledger
+        if (
+            ledger is not None and len(ledger) == database.size and not ledger.spill_bytes_min
+        ):  # it omits what is on disk
+            size += ledger.total + KEY_BYTES * database.size
+            continue
         step = keys // TOTAL_SAMPLES + 1
         tables = map(database.bucket, islice(database.used_slots(), 0, None, step))
         size += _estimate(database, islice(chain.from_iterable(tables), database.size // step + 1), database.size)
