@@ -55,11 +55,12 @@ def crash_after_order(folder):
 
 
 def hold_moves(gate):
-    """Keep a move frozen and staged while the file ``gate`` exists."""
+    """Keep a move frozen and staged while the file ``gate`` exists, and create ``gate.reached`` meanwhile."""
     give, is_held = Mover._give, Path(gate).exists
 
     async def held(self, move, parts):
         while is_held():
+            Path(gate).with_suffix(".reached").touch()
             await self._replica.sleep(0.05)
         await give(self, move, parts)
 

@@ -10,8 +10,10 @@ import redis
 from redis.cluster import RedisCluster
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from chaos.shards import slot_of
 from raftkv.client import RaftKV, ResponseError
+from tests.injected.faults import hold_moves
 from tests.integration.cli.test_shards import shards
 from tests.integration.eventual.nodes import cluster_wait
 from tests.ports import free_ports
@@ -170,6 +172,30 @@ def test_a_move_waits_for_a_member_that_is_cut_off_and_keeps_its_writes(make_sha
     with pytest.raises(redis.RedisError, match="lacks the slot"):
         node_of(sharded, 1, cut).incr(key)
     assert node_of(sharded, 1, cut).dbsize() == 0
+
+
+def test_a_member_that_is_cut_off_during_a_move_refuses_only_that_batch(make_sharded, tmp_path):
+    sharded, hold = make_sharded(0, nodes=3, fsync="no", faults="yes", request_timeout_ms=3000), tmp_path / "hold"
+    for _ in range(2):
+        sharded.prepare().patches = dict.fromkeys(range(3), Patch.of(hold_moves, str(hold)))
+    sharded.start(2)
+    shards(sharded, "eventual", 1)
+    moving, staying, cut = sharded.key_in(1, "moving"), sharded.key_in(1, "staying"), sharded[1].follower()
+    member = node_of(sharded, 1, cut)
+    cluster_wait(lambda: member.execute_command("CRDT.TOKEN"), "the mode")
+    member.incr(moving)
+    hold.touch()
+    sharded.move_key(moving, 0, wait=False)
+    wait_until(hold.with_suffix(".reached").exists, "the staged keys")
+    member.execute_command("FAULT", "CUT", "*")
+    hold.unlink()
+    sharded.wait_idle()
+    with pytest.raises(redis.exceptions.TryAgainError, match=f"slot {slot_of(moving)} is moving.*nothing was done"):
+        member.incr(moving)
+    assert [member.get(moving), member.incr(staying)] == [b"1", 1]
+    member.execute_command("FAULT", "HEAL")
+    cluster_wait(lambda: member.dbsize() == 1, "the old copy is gone")
+    cluster_wait(lambda: node_of(sharded, 0).get(moving) == b"1", "only the acknowledged increment")
 
 
 def test_an_existing_database_spreads_on_request_under_writes_and_the_setting_creates_another(make_sharded):
