@@ -12,7 +12,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -155,13 +155,23 @@ class SurveyDirectory(_Message, frozen=True):
     path: bytes
 
 
+class EventualPoint(NamedTuple):
+    """An entry in one copy of the log of eventual databases, and a time at which it was the last."""
+
+    copy: str
+    """The name of the copy's directory."""
+    entry: int
+    time_ms: int
+
+
 class RestoreTest(_Message, frozen=True):
-    """Restores the archive to entry ``index``, and compares the state's digest."""
+    """Restores the archive to entry ``index``, and to ``eventual``. ``digest`` is the XOR of the digests of both."""
 
     destination: Destination
     index: int
     digest: int
     identity_file: bytes
+    eventual: EventualPoint | None = None
 
 
 class BackUp(_Message, frozen=True):

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from persistence.archive import header_of
 from persistence.directory import write_file
 from persistence.files import join, read_file
 from persistence.points import Coverage
@@ -18,19 +17,17 @@ from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
 from raftkv.offline.backup import open_storage
 from raftkv.offline.checked_json import encode_checked
+from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.repository import FORMAT_VERSION, LOG, PASSED_TEST, DamagedError, PassedTest, decode
-from raftkv.offline.restorable import restorable, restorable_times
+from raftkv.offline.restorable import archive_times, restorable, restorable_times
 
 
 def survey(request: Survey | SurveyDirectory, storage: Storage, now_ms: int) -> Result:
     """Report the restorable times and the last passed test. The warning says that the newest point is lost."""
     if isinstance(request, SurveyDirectory):
         found = restorable(os.fsdecode(request.path), storage)
-        # A log begins with entries that have no timestamp.
-        ends = (header_of(storage, file.path).last_stamp_ms for held in found.ranges for file in held.run.entries)
-        return Result(
-            first_ms=found.first_ms or next(filter(None, ends), 0), last_ms=found.last_ms, warning=_loss(found)
-        )
+        first_ms, last_ms = archive_times(found, storage) or (0, 0)
+        return Result(first_ms=first_ms, last_ms=last_ms, warning=_loss(found))
     loss, tested_ms = "", 0
     if (archive := request.archive) is not None:
         if request.keep_s:
@@ -53,17 +50,22 @@ def _loss(found: Coverage) -> str:
 
 def restore_and_compare(request: RestoreTest, wall_ms: Callable[[], int]) -> Result:
     """Run a restore test, and record that it has passed. Raises RaftKVError if it has not."""
-    from raftkv.offline.points import restored_digest  # it loads the whole state machine
+    from raftkv.offline.eventual_restore import restored_store  # these load the whole state machine
+    from raftkv.offline.points import restored_digest
 
-    folder = request.destination.folder
+    folder, eventual = request.destination.folder, request.eventual
     try:
         storage = open_storage(Path(os.fsdecode(request.identity_file)) if request.identity_file else None)
         digest = restored_digest(join(folder, LOG), request.index, storage)
+        if eventual is not None:
+            archive, cluster_id = EventualArchive(join(folder, LOG), storage), request.destination.group.cluster_id
+            digest ^= restored_store(archive, cluster_id, *eventual).full_digest(eventual.time_ms)
     except RaftKVError as error:  # a node has a setting in place of the commands' option
         raise RaftKVError(error.message.replace("--identity", "restore_test_identity_file")) from error
     if digest != request.digest:
+        also = "" if eventual is None else " and the eventual databases"
         raise RaftKVError(
-            f"{folder} restores entry {request.index} to the digest {digest:016x}, but the leader had "
+            f"{folder} restores entry {request.index}{also} to the digest {digest:016x}, but the leader had "
             f"{request.digest:016x}; take a backup, and compare it with the archive using raftkv diff"
         )
     passed = PassedTest(FORMAT_VERSION, request.index, wall_ms())

@@ -13,6 +13,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeAlias, cast
 
+from xxhash import xxh3_64_intdigest
+
 from raftkv.eventual import lifetimes
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
@@ -606,6 +608,11 @@ class Store:
             writes += view.digests[stripe] * (2 * number + 1)
             values ^= sample(number, view, stripe, sample_round)
         return (writes % (1 << 64) << 64 | values).to_bytes(16, "big")
+
+    def full_digest(self, now_ms: int) -> int:
+        """Return a digest of all stripes at a time, to which it sets the keyspace."""
+        self.keyspace.now_ms = now_ms
+        return xxh3_64_intdigest(b"".join(self.digest(stripe) or b"" for stripe in range(STRIPES)))
 
     # ------------------------------------------------------------ garbage collection
     def resolve_lifetimes(self, clocks: dict[bytes, int], slowest_ms: int, limit: int) -> list[EncodedOperation]:

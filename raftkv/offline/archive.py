@@ -16,7 +16,7 @@ from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.histories import choose_cluster
 from raftkv.offline.points import from_archive, parse_index, parse_time
 from raftkv.offline.repository import GROUP, PASSED_TEST, PassedTest, is_damaged
-from raftkv.offline.restorable import StoredCluster, restorable, stored_clusters
+from raftkv.offline.restorable import StoredCluster, archive_times, describe_times, restorable, stored_clusters
 from raftkv.offline.state import shard_state_of
 
 
@@ -40,7 +40,13 @@ class Inventory:
 
     def summary(self) -> list[str]:
         """Return a line with the restorable times of each history."""
-        return [*map(str, self.clusters)] or [f"{found.path}  holds {found}" for found, _ in self.archives]
+        if self.clusters:
+            return [*map(str, self.clusters)]
+        ((found, _),) = self.archives
+        times = (
+            f"; with eventual databases, {describe_times(archive_times(found, self._storage))}" if self.copies else ""
+        )
+        return [f"{found.path}  holds {found}{times}"]
 
     def verify(self) -> list[dict[str, str]]:
         """Read every file that a restore could use, and return what is damaged or missing."""

@@ -13,9 +13,9 @@ every member's writes up to that time.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
@@ -31,6 +31,8 @@ from raftkv.offline.repository import CopyProgress, DamagedError, decode
 FOLDER: Final = "eventual"
 PROGRESS: Final = "progress.json"
 _COPY: Final = re.compile(r"(\d{1,20})-[0-9a-f]+", re.ASCII)
+Span: TypeAlias = tuple[int, int]
+"""The first and the last time of a period."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,24 @@ class LogCopy:
         if not self.progress.index or (runs and runs[0].entries and runs[0].entries[0].first == 1):
             return 0
         return next((base.stamp_ms or 0 for run in runs for base in run.bases), self.progress.reached_ms)
+
+    def spans(self) -> Iterator[Span]:
+        """Yield the periods for which the listed files have every member's writes."""
+        progress = self.progress
+        if not progress.index:
+            yield 0, progress.complete_ms
+        for run in (run for run in self.files.runs if run.first):
+            first_ms = 0 if run.entries and run.entries[0].first == 1 else run.bases[0].stamp_ms or 0
+            if run.last >= progress.index:
+                yield first_ms, progress.complete_ms
+            elif run.entries:
+                yield first_ms, run.entries[-1].last_stamp_ms
+
+
+def intersect(spans: Iterable[Span], others: Sequence[Span]) -> list[Span]:
+    """Return the periods that lie in both."""
+    common = ((max(one[0], other[0]), min(one[1], other[1])) for one in spans for other in others)
+    return [(first, last) for first, last in common if first <= last]
 
 
 def write_progress(path: str, progress: CopyProgress, storage: Storage) -> None:
@@ -83,6 +103,12 @@ class EventualArchive:
     @property
     def last_ms(self) -> int:
         return self.copies[-1].progress.reached_ms if self.copies else 0
+
+    def restrict(self, spans: Iterable[Span]) -> list[Span]:
+        """Return the parts of these periods in which the eventual databases, if there are any, lack no write."""
+        if not (self.copies or self.damaged or self._unused):
+            return [*spans]
+        return intersect(spans, [span for copy in self.copies for span in copy.spans() if span[1]])
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (path, description) for each copy that cannot be used, and for each gap between the others."""

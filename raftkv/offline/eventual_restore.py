@@ -7,12 +7,16 @@ cut, because a write is stamped later than all that its node had seen.
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 from typing import Final
+
+from msgspec import structs
 
 from persistence.archive import BaseFile, LogPosition
 from persistence.archive_reader import UNREADABLE, RunReader
 from persistence.backup import Backup, format_timestamp
 from persistence.errors import ArchiveError
+from persistence.files import join
 from raftkv.errors import RaftKVError
 from raftkv.eventual.disk_format import TimeLimit, load, replay
 from raftkv.eventual.store import Store
@@ -83,10 +87,20 @@ def store_at(archive: EventualArchive, cluster_id: str, time_ms: int, lag_ms: in
     return store, shortfall
 
 
+def restored_store(archive: EventualArchive, cluster_id: str, name: str, index: int, time_ms: int) -> Store:
+    """Return what the writer of the copy ``name`` had at a time, when its log ended with ``index``. Raises RaftKVError."""
+    for copy in archive.copies:
+        if copy.files.path == join(archive.path, name):
+            shorter = replace(copy, progress=structs.replace(copy.progress, index=index))
+            return _from_copy(archive, shorter, cluster_id, time_ms, 0)[0]
+    raise RaftKVError(f"{join(archive.path, name)} is damaged or missing")
+
+
 def _from_copy(
     archive: EventualArchive, copy: LogCopy, cluster_id: str, time_ms: int, lag_ms: int
 ) -> tuple[Store, str]:
-    bases = [base for run in copy.files.runs for base in run.bases if (base.stamp_ms or 0) <= time_ms]
+    bases = [base for run in copy.files.runs for base in run.bases if base.index <= copy.progress.index]
+    bases = [base for base in bases if (base.stamp_ms or 0) <= time_ms]
     problems = []
     for base in [*reversed(bases), *([] if copy.first_ms else [None])]:
         try:
@@ -118,7 +132,7 @@ def _replay(archive: EventualArchive, copy: LogCopy, base: BaseFile | None, clus
     index = start.index
     for run in [run for run in copy.files.runs if run.last >= index][:1]:
         for entry in RunReader(run, archive.storage).entries_after(start, cluster_id):
-            if entry.stamp_ms >= limit.time_ms:
+            if entry.stamp_ms >= limit.time_ms or entry.index > copy.progress.index:
                 return store
             replay(store, entry.payload, limit)
             index = entry.index

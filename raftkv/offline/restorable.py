@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from persistence.archive import BaseFile, runs
+from persistence.archive import BaseFile, header_of, runs
 from persistence.files import Files, join
 from persistence.markers import lost_files
 from persistence.points import Coverage, coverage
@@ -20,7 +20,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Lineage
 from raftkv.offline import repository
 from raftkv.offline.backup import format_timestamp, translate_errors
-from raftkv.offline.eventual_archive import EventualArchive
+from raftkv.offline.eventual_archive import EventualArchive, Span, intersect
 from raftkv.offline.repository import (
     BACKUP_NAME,
     BACKUPS,
@@ -56,12 +56,7 @@ class StoredCluster:
         if head.timeline:
             parent = f"timeline {head.parent}" if head.parent else "the first timeline"
             began = f"timeline {head.timeline}, left {parent} at {format_timestamp(head.fork_ms)}"
-        held = (
-            "nothing is restorable"
-            if times is None
-            else "restorable from {} to {}".format(*map(format_timestamp, times))
-        )
-        return f"{self.path}  {began}; {held}"
+        return f"{self.path}  {began}; {describe_times(times)}"
 
     @property
     def path(self) -> str:
@@ -136,6 +131,11 @@ class StoredCluster:
     def coverages(self) -> dict[Group, Coverage]:
         return {group: self.coverage_of(group) for group in self.groups}
 
+    @cached_property
+    def _eventual(self) -> dict[Group, EventualArchive]:
+        with translate_errors(self.path):
+            return {group: EventualArchive(self.log(group), self.storage) for group in self.groups}
+
     @property
     def archives(self) -> list[Coverage]:
         """The coverages of the groups that have archived anything."""
@@ -196,32 +196,56 @@ class StoredCluster:
             for role, indexes in (("log", entries), ("backups", backups))
         )
 
-    def restorable_times(self, shards: Collection[int] | None = None) -> tuple[int, int] | None:
-        """Return the first and the last time that all shards can restore, or None. Gaps may lie between them.
+    def restorable_times(self, shards: Collection[int] | None = None) -> Span | None:
+        """Return the first and the last time at which all shards can restore all databases. Gaps may lie between them.
 
         ``shards`` has the numbers of the current shards. Without it, a removed one counts until the next backup.
         """
         if shards is not None and not {*shards} <= {group.shard or 0 for group in self.groups}:
             return None
         head = self.coverages[self.groups[0]]
-        spans = [(held.first_stamp_ms, held.last_stamp_ms) for held in head.ranges if held.last_stamp_ms]
+        spans = _complete_spans(head, self._eventual[self.groups[0]])
         for group in self.groups[1:]:
-            theirs = [*self._spans(group, head.last_ms, shards)]
-            common = ((max(one[0], other[0]), min(one[1], other[1])) for one in spans for other in theirs)
-            spans = [(first, last) for first, last in common if first <= last]
+            spans = intersect(spans, [*self._spans(group, head.last_ms, shards)])
         if (mixed_ms := self.mixed_from_ms) is not None:
             spans = [(first, min(last, mixed_ms - 1)) for first, last in spans if first < mixed_ms]
-        return (min(spans)[0], max(last for _, last in spans)) if spans else None
+        return _ends(spans)
 
-    def _spans(self, group: Group, end_ms: int, shards: Collection[int] | None) -> Iterator[tuple[int, int]]:
+    def _spans(self, group: Group, end_ms: int, shards: Collection[int] | None) -> Iterator[Span]:
         """Yield the periods that a further shard can restore, or in which it was no part of the cluster."""
         found = self.coverages[group]
         without = [record.stamp_ms for _, record in self.backups if not any(map(group.is_named, record.indexes))]
         yield from ((stamp_ms, stamp_ms) for stamp_ms in without)
-        yield from ((0 if held.first == 1 else held.first_stamp_ms, held.last_stamp_ms) for held in found.ranges)
+        yield from _complete_spans(found, self._eventual[group], log_start_ms=0)
         last_seen_ms = max(found.last_ms, group.started_ms)
         if max(without, default=0) > last_seen_ms if shards is None else group.shard not in shards:
             yield last_seen_ms, end_ms
+
+
+def _complete_spans(found: Coverage, eventual: EventualArchive, log_start_ms: int | None = None) -> list[Span]:
+    """Return the periods in which an archive has all databases. ``log_start_ms`` replaces the time of entry 1."""
+    return eventual.restrict(
+        (log_start_ms if held.first == 1 and log_start_ms is not None else held.first_stamp_ms, held.last_stamp_ms)
+        for held in found.ranges
+        if held.last_stamp_ms
+    )
+
+
+def _ends(spans: Sequence[Span]) -> Span | None:
+    return (min(spans)[0], max(last for _, last in spans)) if spans else None
+
+
+def describe_times(times: Span | None) -> str:
+    return "restorable from {} to {}".format(*map(format_timestamp, times)) if times else "nothing is restorable"
+
+
+def archive_times(found: Coverage, storage: Storage) -> Span | None:
+    """Return the first and the last time at which one archive can restore all databases. Raises RaftKVError."""
+    with translate_errors(found.path):
+        # A log begins with entries that have no timestamp.
+        ends = (header_of(storage, file.path).last_stamp_ms for held in found.ranges for file in held.run.entries)
+        first_ms = found.first_ms or next(filter(None, ends), 0)
+        return _ends(_complete_spans(found, EventualArchive(found.path, storage), first_ms))
 
 
 def backup_file(backup: ScheduledBackup, shard: int) -> str:
@@ -318,6 +342,6 @@ def restorable(path: str, files: Files, more: Sequence[BaseFile] = ()) -> Covera
         )
 
 
-def restorable_times(folder: str, storage: Storage, shards: Collection[int] | None = None) -> tuple[int, int] | None:
+def restorable_times(folder: str, storage: Storage, shards: Collection[int] | None = None) -> Span | None:
     """Return :meth:`StoredCluster.restorable_times` for the directory of shard 0 or of an unsharded cluster."""
     return next((cluster.restorable_times(shards) for cluster in stored_clusters(folder, storage)), None)

@@ -3,18 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import signal
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from chaos.patches import inject
+from raftkv.eventual.disk_format import encode_entry
 from raftkv.server.disk import Backups
+from raftkv.server.eventual.log_copier import LogCopier
 from raftkv.server.offsite import restore_test, service
 
 
 def never_test_restores():
     inject(restore_test, "GRACE_S", 0)
     inject(restore_test.RestoreTester, "step", lambda *_: None)
+
+
+def archive_no_eventual_writes(flag):
+    """Store empty entries in place of those of the eventual databases while the file ``flag`` exists."""
+    next_request = LogCopier.next_request
+
+    def emptied(self):
+        request = next_request(self)
+        entries = [dataclasses.replace(entry, payload=encode_entry([])) for entry in request.entries]
+        return replace(request, entries=entries) if Path(flag).exists() else request
+
+    inject(LogCopier, "next_request", emptied)
 
 
 def live_in_another_network(ports):

@@ -21,7 +21,7 @@ from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import ms_of
 from raftkv.offline.eventual import TERM
 from raftkv.offline.eventual_archive import EventualArchive
-from raftkv.offline.eventual_restore import store_at
+from raftkv.offline.eventual_restore import restored_store, store_at
 from raftkv.offline.repository import Progress
 from raftkv.server.eventual import open_storage
 from raftkv.server.eventual.log_copier import CHECK_MS, LogCopier
@@ -49,6 +49,7 @@ class World:
 
         monkeypatch.setattr(EventualReplicator, "publish", record)
         monkeypatch.setattr(Node, "incarnations", 0)
+        self.digests = []
         self.cluster = EventualSimulation(seed, drain_threshold=(10_000, 3)[seed % 2], chunk_cells=500)
         self.random, self.disk = self.cluster.random, Disk()
         self.storage = Storage(local=self.disk)
@@ -108,10 +109,17 @@ class World:
             copy_eventual(request := self.copier.next_request(), self.storage)
             if self.random.random() < 0.9:  # otherwise the reply was lost
                 self.copier.stored(request)
+        if (node := self.nodes[self.writer]).is_settled:
+            now_ms = node.store.clock.now_ms
+            self.digests.append((self.copier.name, node.log.last_index, now_ms, node.store.full_digest(now_ms)))
 
     @property
     def archive(self):
         return EventualArchive("archive", self.storage)
+
+    @property
+    def last_restorable_ms(self):
+        return max(last for _, last in self.archive.restrict([(0, 2 * self.cluster.wall.ms)]))
 
     def outcome(self, time_ms):
         try:
@@ -137,6 +145,9 @@ def check(seed, monkeypatch):
     assert not [*world.archive.problems()]
     assert faults or "refused" not in outcomes
     assert faults or outcomes.count("exact") > ROUNDS - 4
+    for *point, digest in world.digests:  # as in a restore test
+        assert restored_store(world.archive, "c1", *point).full_digest(point[-1]) == digest
+    assert world.outcome(world.last_restorable_ms) == "exact"
     assert world.archive.prune(world.times[-6])
     assert [*map(world.outcome, world.times[-6:])] == outcomes[-6:]
     files = [file for copy in world.archive.copies for run in copy.files.runs for file in (*run.bases, *run.entries)]
@@ -183,6 +194,18 @@ def test_a_lost_copy_leaves_a_gap(monkeypatch):
     ((_, problem),) = world.archive.problems()
     assert "there is a gap" in problem
     assert world.outcome(before.progress.reached_ms + 1) == "refused"
+
+
+def test_the_last_restorable_time_precedes_a_lost_file(monkeypatch):
+    world = World(0, monkeypatch).run(faults=False)
+    for _ in range(3):
+        world.write(world.cluster.members[world.writer])
+        world.cluster.settle(1)
+        world.save(snapshot=False)
+        world.copy()
+    before_ms = world.last_restorable_ms
+    world.disk.unlink(world.archive.copies[-1].files.runs[-1].entries[-1].path)
+    assert [world.outcome(before_ms), world.outcome(world.last_restorable_ms)] == ["refused", "exact"]
 
 
 def test_the_writer_notices_lost_files(monkeypatch):

@@ -42,6 +42,7 @@ def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False
         found = [
             (archive, [row | about for row in list_runs(archive, storage)]) for archive, about in inventory.archives
         ]
+        summary = inventory.summary()
     for archive, rows in found:
         for gap in archive.gaps:
             warn(f"{archive.path}: {gap}")
@@ -52,7 +53,7 @@ def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False
     if as_json:
         print(json.dumps([row for _, rows in found for row in rows]))
     elif inventory.clusters or inventory.copies:
-        print("", *inventory.copies, *inventory.clusters, sep="\n")
+        print("", *inventory.copies, *summary, sep="\n")
 
 
 def _print_runs(found: list[dict[str, Any]], where: str) -> None:
@@ -82,11 +83,11 @@ def _verify(directory: Directory, identity: Identity = None, as_json: AsJson = F
 
     with exit_on_error("archive", code=EXIT_ERROR):
         inventory = Inventory(directory, open_storage(identity))
-        problems = inventory.verify()
+        problems, summary = inventory.verify(), inventory.summary()
     if as_json:
         print(json.dumps(problems))
     else:
-        print(*inventory.summary(), *inventory.copies, sep="\n")
+        print(*summary, *inventory.copies, sep="\n")
         for problem in problems:
             print(f"{problem['path']}: {problem['reason']}")
         print(

@@ -1,6 +1,6 @@
 """A running node's disk handling: startup recovery, snapshots, backups, archiving, and full, slow or failed disks."""
 
-from raftkv.server.disk.archiver import Archiver, ArchiveState
+from raftkv.server.disk.archiver import Archiver, ArchiveState, EventualProgress
 from raftkv.server.disk.archiver_setup import make_archiver
 from raftkv.server.disk.arithmetic import MixedArithmetic
 from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups, BackupState, RestoreState
@@ -38,6 +38,7 @@ __all__ = [
     "Backups",
     "DiskMonitor",
     "DiskStatus",
+    "EventualProgress",
     "Integrity",
     "MixedArithmetic",
     "MoveHold",

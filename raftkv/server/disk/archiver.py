@@ -23,6 +23,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol, TypeAlias
 
+from msgspec import Struct
+
 from persistence.archive import ArchiveWriter, WriterState, run_directory, save_base
 from persistence.backup import BackupHeader
 from persistence.directory import to_directory_error
@@ -92,6 +94,16 @@ class Writer(Protocol):
     def close(self) -> None: ...
 
 
+class EventualProgress(Struct, frozen=True):
+    """How far the eventual databases are archived (:class:`raftkv.offline.repository.CopyProgress`)."""
+
+    copy: str = ""
+    """The name of the copy that this node writes, once that reaches a time."""
+    index: int = 0
+    complete_ms: int = 0
+    members: dict[str, int] = {}
+
+
 @dataclass(slots=True)
 class ArchiveState:
     """The archiver's status for INFO and metrics. Totals count from node start."""
@@ -109,11 +121,20 @@ class ArchiveState:
     written_bytes: int = 0
     files: int = 0
     reached_ms: int = 0
-    """On the node that writes, the time up to which the archive is complete."""
+    """On the node that writes, the time up to which the archive has the Raft log."""
+    eventual: EventualProgress | None = None
+    """None unless there are eventual databases to archive."""
+    eventual_behind_since: float | None = None
+    """Like :attr:`behind_since`, for the writes to them that this node has."""
+
+    @property
+    def complete_ms(self) -> int:
+        """Like :attr:`reached_ms`, for all databases."""
+        return self.reached_ms if self.eventual is None else min(self.reached_ms, self.eventual.complete_ms)
 
     def lag_s(self, now: float) -> float:
-        """Return the age of the oldest unarchived entry, or 0.0 if there is none."""
-        return 0.0 if self.behind_since is None else max(0.0, now - self.behind_since)
+        """Return the age of the oldest unarchived write, or 0.0 if there is none."""
+        return now - min(since for since in (now, self.behind_since, self.eventual_behind_since) if since is not None)
 
 
 @dataclass(slots=True)

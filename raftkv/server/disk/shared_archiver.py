@@ -36,7 +36,7 @@ from raftkv.machine.summary import StateSummary
 from raftkv.offline.backup import Read
 from raftkv.offline.repository import LOG, Progress
 from raftkv.replicator import OpenSnapshot
-from raftkv.server.disk.archiver import Archiver, SaveBase, reader_of
+from raftkv.server.disk.archiver import Archiver, EventualProgress, SaveBase, reader_of
 from raftkv.server.disk.log_search import last_up_to_term
 
 
@@ -102,11 +102,15 @@ class SharedArchiver(Archiver):
             self.on_loss()
         super()._publish(view)
 
-    def follow(self, run: int, index: int, base_index: int, error: str) -> None:
+    def follow(
+        self, run: int, index: int, base_index: int, error: str, eventual: EventualProgress | None = None
+    ) -> None:
         """Adopt the state that the leader reports."""
         state = self.state
         if self._writer is None and not self._busy:
             state.error = error
+            if state.eventual is not None and eventual is not None:
+                state.eventual = EventualProgress(members=eventual.members)
             if run:  # otherwise the leader has yet to open the archive
                 state.run, state.base_index = run, base_index
                 self._set_archived(index)

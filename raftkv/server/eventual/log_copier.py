@@ -31,7 +31,8 @@ class LogCopier:
     def __init__(self, settings: Settings, storage: EventualStorage, archive: str) -> None:
         self._settings, self._storage, self.archive = settings, storage, archive
         self._clock = clock = storage.store.clock
-        self._path = join(join(archive, FOLDER), f"{clock.now_ms}-{clock.replica.hex()}")
+        self.name = f"{clock.now_ms}-{clock.replica.hex()}"
+        self._path = join(join(archive, FOLDER), self.name)
         self._base = min(index for index in (0, *storage.snapshots.paths()) if index + 1 >= storage.log.first_index)
         self._base_due_ms = clock.now_ms + 1000 * settings.archive_base_s
         self._is_new = True

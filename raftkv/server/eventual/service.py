@@ -631,6 +631,12 @@ class EventualDatabases:
             raise self._storage.log.failed
         return {name: peer.clock_ms for name, peer in self.replicator.peers.items()}
 
+    def settled_index(self) -> int | None:
+        """Return the last entry of the log if a replay up to it gives the store as it is now."""
+        if self._records:
+            self._write()
+        return self._storage.log.last_index if self._storage.is_settled else None
+
     def _on_failed(self, error: Exception) -> None:
         self._on_durable()
         self._raft.halt(f"the log of eventual databases failed: {error}", error)

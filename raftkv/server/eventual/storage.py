@@ -67,12 +67,17 @@ class EventualStorage:
             if written:
                 self._compact()
                 return True
-        elif self.store.withheld or self.store.staged or self.store.observed:
-            return False  # only the log has the writes to quarantined keys, and the chunks of an unfinished full sync
+        elif not self.is_settled:
+            return False
         elif self.log.last_index > self.snapshot_index and (self.wants_snapshot or self._log_bytes > log_bytes_max):
             self.pending_snapshot_index = self.log.last_index
             self.writer.start(self.pending_snapshot_index, TERM, b"", lambda: dump(self.store))
         return False
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the store shows the whole log. It lacks writes to quarantined keys, and an unfinished full sync."""
+        return not (self.store.withheld or self.store.staged or self.store.observed)
 
     @property
     def _log_bytes(self) -> int:

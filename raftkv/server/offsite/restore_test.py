@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from raftkv.backups.channel import Destination, RestoreTest, Result
+from raftkv.backups.channel import Destination, EventualPoint, RestoreTest, Result
 from raftkv.consensus.node import RaftNode
 from raftkv.consensus.snapshots.fork import ForkedDigester
+from raftkv.errors import BadValue
 from raftkv.machine.full_digest import full_digest
 from raftkv.server.connections import ConnectionHost
+from raftkv.server.disk import ArchiveState
 from raftkv.server.offsite.job import JobSlot
 
 RETRY_S: Final = 600.0
@@ -23,9 +25,10 @@ class RestoreTester:
     def __init__(self, node: ConnectionHost, raft: RaftNode) -> None:
         self._node = node
         self._raft = raft
-        self._digester = ForkedDigester(lambda: full_digest(node.machine), lambda _values: None, self._failed)
+        self._digester = ForkedDigester(self._compute_digest, lambda _values: None, self._failed)
         self._slot = JobSlot()
         self._index = 0
+        self._eventual: EventualPoint | None = None
         self._digest: int | None = None
         self._retry_at = 0.0
         self.error = ""
@@ -56,22 +59,39 @@ class RestoreTester:
         if self._digester.running:
             self._digest = self._digester.poll()
 
-    def step(self, destination: Destination, archived: int, recorded_ms: int) -> None:
-        """``archived`` is the archive's last entry, and ``recorded_ms`` the time of a passed test in the storage."""
+    def step(self, destination: Destination, archive: ArchiveState, recorded_ms: int) -> None:
+        """``recorded_ms`` is the time of a passed test in the storage."""
         settings, clock = self._node.settings, self._node.clock
         self.tested_ms = max(self.tested_ms, recorded_ms)
         if self._digester.running or not self._slot.is_free:
             return
         if self._index and self._digest is not None:
-            if archived >= self._index:
+            point, stored = self._eventual, archive.eventual
+            if point is not None and (stored is None or stored.copy != point.copy):
+                self._index = 0  # the new copy may begin after that point
+            elif archive.index >= self._index and (point is None or stored is None or stored.index >= point.entry):
                 identity = os.fsencode(settings.restore_test_identity_file or "")
-                self._slot.start(RestoreTest(destination, self._index, self._digest, identity), self._done)
+                self._slot.start(RestoreTest(destination, self._index, self._digest, identity, point), self._done)
                 self._index = 0
         elif self.error or abs(clock.wall_ms() - self.tested_ms) >= 1000 * settings.restore_test_interval_s:
             status = self._raft.status()
             if clock.monotonic() >= self._retry_at and not status.apply_paused and not status.halted:
-                self._index, self._digest = status.applied_index, None
-                self._digester.start()
+                self._begin(status.applied_index, archive)
+
+    def _begin(self, index: int, archive: ArchiveState) -> None:
+        self._eventual, databases = None, self._node.eventual
+        if databases is not None and archive.eventual is not None:
+            if not archive.eventual.copy or (entry := databases.settled_index()) is None:
+                return
+            self._eventual = EventualPoint(archive.eventual.copy, entry, databases.store.clock.now_ms)
+        self._index, self._digest = index, None
+        self._digester.start()
+
+    def _compute_digest(self) -> tuple[int, list[BadValue]]:
+        digest, bad = full_digest(self._node.machine)
+        if self._node.eventual is not None and self._eventual is not None:
+            digest ^= self._node.eventual.store.full_digest(self._eventual.time_ms)
+        return digest, bad
 
     def _done(self, result: Result) -> None:
         if result.error:

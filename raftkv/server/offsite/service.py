@@ -29,7 +29,7 @@ from raftkv.machine.lineage import Fork, Lineage
 from raftkv.offline.repository import FIRST_FORMAT, Group
 from raftkv.server.client_state import completed
 from raftkv.server.connections import ConnectionHost
-from raftkv.server.disk import BackupState, RestoreState, SharedArchiver
+from raftkv.server.disk import BackupState, EventualProgress, RestoreState, SharedArchiver
 from raftkv.server.offsite.backups import ScheduledBackups, further_shards
 from raftkv.server.offsite.directory_check import DirectoryCheck
 from raftkv.server.offsite.encryption import EncryptionCheck
@@ -65,6 +65,7 @@ class _Status(Struct, frozen=True):
     is_checked: bool = True
     """Whether the leader has found no other history in its directories, or writes to none."""
     losses: int = 0
+    eventual: EventualProgress | None = None
 
 
 _STATUS: Final[Method[None, _Status]] = Method("offsite status", None, _Status, leader_only=True)
@@ -275,13 +276,19 @@ class OffsiteCopies(Component):
         if archive or backup_to:
             request = Survey(archive, backup_to, (0, *numbers), 0 if backups else settings.backup_keep_s)
             changes = [
-                (status.losses, status.archive and status.archive[2], status.reached_ms > 0) for status in groups
+                (
+                    item.losses,
+                    item.archive and item.archive[2],
+                    item.reached_ms > 0,
+                    item.eventual and item.eventual.copy,
+                )
+                for item in groups
             ]
-            self._surveyor.step(request, (backups and backups.runs, changes))
+            self._surveyor.step(request, reached_ms, (backups and backups.runs, changes))
         if (found := self._surveyor.found) is None and not self._surveyor.error:
             return
         if found is not None and self._tester is not None and archiver is not None and archive is not None:
-            self._tester.step(archive, archiver.state.index, found.tested_ms)
+            self._tester.step(archive, archiver.state, found.tested_ms)
         if not role.group.shard:
             first_ms, last_ms = self._surveyor.times(reached_ms) or (0, 0)
             times, errors = zip(*(status.test for status in groups), strict=True)
@@ -299,8 +306,8 @@ class OffsiteCopies(Component):
         cluster = self._cluster if self._cluster.timeline == timeline else RestoreState()
         times = [cluster.first_ms, cluster.last_ms] if cluster.last_ms else []
         if own is not None and archiver is not None and archiver.state.index:
-            self._own_surveyor.step(SurveyDirectory(os.fsencode(own)))
-            times += self._own_surveyor.times(archiver.state.reached_ms)
+            self._own_surveyor.step(SurveyDirectory(os.fsencode(own)), archiver.state.complete_ms)
+            times += self._own_surveyor.times(archiver.state.complete_ms)
         state.first_ms, state.last_ms = min(times, default=0), max(times, default=0)
         state.tested_ms, state.test_error, state.timeline = cluster.tested_ms, cluster.test_error, timeline
         if self._tester is not None and not state.test_error:
@@ -325,7 +332,7 @@ class OffsiteCopies(Component):
             lineage.forked.since_ms,
             not self._prefixes or (is_current and is_own and self._conflict is None),
             self._conflict.fork if is_current and self._conflict is not None else checked_fork,
-            0 if state is None else state.reached_ms,
+            0 if state is None else state.complete_ms,
             (0, "a leader has no restore_test_interval_s; give every node the same")
             if tester is None
             else (tester.tested_ms, tester.error),
@@ -334,6 +341,7 @@ class OffsiteCopies(Component):
             self._has_joined,
             not self._prefixes or (checked is not None and not checked.error),
             self._losses,
+            None if state is None else state.eventual,
         )
 
     def _serve_status(self, _request: None, done: Done) -> None:
@@ -364,9 +372,8 @@ class OffsiteCopies(Component):
         if shard is not None:
             self._shards[shard] = status
         elif self._archiver is not None:
-            self._archiver.follow(
-                *status.archive or (0, 0, 0, "the leader has another archive_dir; give every node the same")
-            )
+            archive = status.archive or (0, 0, 0, "the leader has another archive_dir; give every node the same")
+            self._archiver.follow(*archive, status.eventual)
             if self._tester is not None:
                 self._tester.tested_ms, self._tester.error = status.test
         if shard:

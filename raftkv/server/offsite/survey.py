@@ -30,18 +30,23 @@ class Surveyor:
         self.error = ""
         self._due = self._pause_until = 0.0
         self._seen: object = None
+        self._seen_ms = 0
 
-    def step(self, request: Survey | SurveyDirectory, changes: object = None) -> None:
-        """Start a survey if one is due, if the archive has a new base, or if the arguments have changed."""
+    def step(self, request: Survey | SurveyDirectory, reached_ms: int, changes: object = None) -> None:
+        """Start a survey if one is due, if the archive has a new base or copy, or if the arguments have changed.
+
+        ``reached_ms`` counts only while nothing is restorable.
+        """
         now, seen = self._node.clock.monotonic(), (request, changes, self._archive_shape)
-        if self._slot.is_free and now >= self._pause_until and (now >= self._due or seen != self._seen):
-            self._seen, self._due = seen, now + INTERVAL_S
+        has_changed = seen != self._seen or (reached_ms != self._seen_ms and not self.times(reached_ms))
+        if self._slot.is_free and now >= self._pause_until and (now >= self._due or has_changed):
+            self._seen, self._seen_ms, self._due = seen, reached_ms, now + INTERVAL_S
             self._slot.start(request, partial(self._done, self._archive_shape))
 
     @property
     def _archive_shape(self) -> object:
         state = None if self._archiver is None else self._archiver.state
-        return state and (state.run, state.base_index, state.reached_ms > 0)
+        return state and (state.run, state.base_index, state.reached_ms > 0, state.eventual and state.eventual.copy)
 
     def times(self, reached_ms: int) -> tuple[int, ...]:
         """Return the first and the last restorable time, if any. The archive has been written up to ``reached_ms``."""

@@ -7,9 +7,11 @@ import shutil
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from persistence.storage import Storage
 from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.restorable import restorable, stored_clusters
+from tests.injected.backups import archive_no_eventual_writes
 from tests.integration.backups.helpers import contents, info, moment, new_key, run
 from tests.integration.eventual.nodes import clients, wait_served
 
@@ -64,6 +66,56 @@ def test_a_shared_archive_outlasts_a_partition_and_a_killed_leader(make_cluster,
     assert "eventual databases from" in run("archive", "verify", prefix, *key)
 
 
+def test_the_status_shows_the_writes_of_a_member_that_is_cut_off(make_cluster, tmp_path):
+    prefix = tmp_path / "prefix"
+    cluster = make_cluster(archive_dir=prefix, backup_to=prefix, archive_file_s=1, eventual=1, faults="yes")
+    wait_served(cluster)
+    nodes, leader, cut = clients(cluster), cluster.leader(), cluster.follower()
+
+    def number(node, field):
+        return float(info(cluster, node)[field])
+
+    def listed_s():
+        return json.loads(run("archive", "ls", prefix, "--json"))[-1]["last_restorable_ms"] / 1000
+
+    wait_until(lambda: number(leader, "restorable_last_time"), "a restorable time", 60)
+    nodes[cut].execute_command("FAULT", "CUT", "*")
+    nodes[cut].incr("n")
+    written = float(moment())
+    wait_stored(prefix, written + 4, "reached_ms")
+    assert max(listed_s(), number(leader, "restorable_last_time")) < written
+    assert number(cut, "archive_lag_seconds") > 3
+
+    nodes[cut].execute_command("FAULT", "HEAL")
+    wait_until(lambda: number(cut, "restorable_last_time") > written, "a later time", 60)
+    wait_until(lambda: not any(number(node, "archive_lag_seconds") for node in range(3)), "no lag", 60)
+    assert count(prefix, tmp_path / "new", "--strict", "--to-time", listed_s()) == (1, True)
+
+
+def test_a_restore_test_compares_eventual_databases(make_cluster, tmp_path):
+    prefix, flag = tmp_path / "prefix", tmp_path / "flag"
+    settings = {"archive_dir": prefix, "backup_to": prefix, "archive_file_s": 1, "restore_test_interval_s": 1}
+    cluster = make_cluster(1, start=False, eventual=1, **settings)
+    cluster.patches[0] = Patch.of(archive_no_eventual_writes, str(flag))
+    cluster.start(0)
+    wait_served(cluster)
+    (node,) = clients(cluster)
+    node.incr("n")
+    stored = float(wait_stored(prefix, moment()))
+
+    def passed_s():
+        node.pipeline().sadd("set", moment()).set("brief", 1, px=50).execute()
+        fields = info(cluster, 0)
+        assert not fields["restore_test_error"]
+        return int(fields["restore_test_last_success_time"])
+
+    first = wait_until(lambda: (time := passed_s()) > stored and time, "a test", 60)
+    wait_until(lambda: passed_s() > first, "a test that began after the writes", 60)
+    flag.touch()
+    node.incr("n")
+    wait_until(lambda: "and the eventual databases to" in info(cluster, 0)["restore_test_error"], "the error", 60)
+
+
 def test_a_nodes_own_archive_restores_prunes_and_refuses_after_a_loss(make_cluster, tmp_path):
     archive = tmp_path / "archive"
     cluster = make_cluster(1, archive_dir=archive, archive_file_s=1, eventual=1)
@@ -88,6 +140,7 @@ def test_a_nodes_own_archive_restores_prunes_and_refuses_after_a_loss(make_clust
     run("archive", "prune", archive, "--keep-from", second)
     (copy,) = (archive / "eventual").iterdir()
     assert "no gaps" in run("archive", "verify", archive)
+    assert "with eventual databases, restorable from" in run("archive", "ls", archive)
     assert count(archive, tmp_path / "c", "--to-time", second) == (2, True)
     for lost in (max(copy.glob("*.entries")), copy / "progress.json"):
         lost.unlink()

@@ -153,7 +153,7 @@ def archive_metrics() -> tuple[Metric, ...]:
         Metric(
             "raftkv_archive_lag_seconds",
             "gauge",
-            "Age of the oldest entry that is not yet archived.",
+            "Age of this node's oldest write that is not yet archived, also in eventual databases.",
             read(lambda state, scrape: state.lag_s(scrape.node.clock.monotonic())),
         ),
         Metric(
