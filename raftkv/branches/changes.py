@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftkv.branches.fingerprints import KeptFingerprint, fingerprint
+from raftkv.branches.fingerprints import KeptFingerprint, fingerprint, is_same
 from raftkv.branches.table import BranchHeader
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sizes import freeing_work
@@ -21,7 +21,7 @@ class Change(NamedTuple):
 
     kind: bytes
     is_conflict: bool
-    """Whether the parent has changed the key in another way."""
+    """Whether the parent has changed the key in another way, or may have."""
 
 
 class Comparison:
@@ -51,10 +51,10 @@ class Comparison:
         is_outlived = kept is not None and (
             kept.is_outlived(keyspace, branch, key) or kept.is_outlived(keyspace, parent, key)
         )
-        if theirs == base and not is_outlived:
+        if is_same(theirs, base) and not is_outlived:
             return None
         ours = fingerprint(keyspace, parent.stored(key), parent.expiries.get(key), kept)
-        if theirs == ours:
+        if is_same(theirs, ours):
             return None
         kind = DELETED if theirs is None else ADDED if base is None else CHANGED
-        return Change(kind, is_conflict=is_outlived or ours != base)
+        return Change(kind, is_conflict=is_outlived or not is_same(ours, base))

@@ -2,6 +2,9 @@
 
 A fingerprint holds the value digest that replicas also compare. So it is the same whether the value is shared, private
 or cold, and it ignores the order of set members and hash fields. Whatever has expired counts as absent.
+
+With tiering, a list, stream or time series may take too long to read. Its fingerprint then has no digest and matches no
+other, so the key counts as changed on both sides.
 """
 
 from __future__ import annotations
@@ -17,19 +20,35 @@ from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.hashes import HASH
+from raftkv.store.value_types.lists import LIST
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.store.value_types.streams import STREAM
 from raftkv.store.value_types.tables import TableType
+from raftkv.store.value_types.timeseries import TIME_SERIES
 
 _SUMMED: Final = 256
 """Is added to the type's number in a fingerprint that was taken with summed digests."""
+_UNREAD: Final = 512
+"""Is added too if the value was not read."""
+_READ_BYTES_MIN: Final = 2 * RECORD_BYTES_MAX
+"""A value of this size is always read. That covers all that can be cold, whose stubs do not know the size."""
 
 
 class Fingerprint(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state of an existing key. Two fingerprints taken at the same time are equal if the states are."""
+    """The state of an existing key. Compare two that were taken at the same time with :func:`is_same`."""
 
     type_number: int
     digest: int
     expires_ms: int | None
+
+    @property
+    def is_unread(self) -> bool:
+        return self.type_number >= _UNREAD
+
+
+def is_same(one: Fingerprint | None, other: Fingerprint | None) -> bool:
+    """Return whether two states are known to be equal."""
+    return one == other and (one is None or not one.is_unread)
 
 
 class KeptFingerprint(Fingerprint, frozen=True, gc=False):
@@ -94,8 +113,18 @@ def fingerprint(
         if not value.has_live_fields(keyspace.now_ms):
             return None
         value = value.without_expired(keyspace.now_ms)
+    if _is_too_long(keyspace, value):
+        return Fingerprint(value_type_of(value).number + _SUMMED + _UNREAD, 0, expires_ms)
     sums = has_summed_digests(keyspace) and (like is None or like.type_number >= _SUMMED or _is_huge(keyspace, value))
     return Fingerprint(value_type_of(value).number + _SUMMED * sums, value_digest(value, sums), expires_ms)
+
+
+def _is_too_long(keyspace: Keyspace, value: Any) -> bool:
+    """Return whether a digest would have to read more than one command may examine, wherever the elements are."""
+    limits, kind = keyspace.job_limits, value_type_of(value)
+    if limits is None or not limits.command_bytes_max or is_cold(value) or kind not in (LIST, STREAM, TIME_SERIES):
+        return False
+    return has_summed_digests(keyspace) and kind.element_bytes(value) > max(limits.command_bytes_max, _READ_BYTES_MIN)
 
 
 def _is_huge(keyspace: Keyspace, value: Any) -> bool:

@@ -50,6 +50,8 @@ class Plan:
     kinds: Counter[bytes] = field(default_factory=Counter)
     """The number of writes by kind of change."""
     conflicts: list[bytes] = field(default_factory=list)
+    has_unread: bool = False
+    """Whether the base of a conflict was too large to compare."""
 
 
 def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: bool) -> Plan:
@@ -65,7 +67,7 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
             f"{WORK_MAX} small keys or {_bytes_max(ctx) >> 20} MiB. Repeat BRANCH.MERGE with PARTIAL until nothing remains"
         )
     if plan.conflicts and strategy is None:
-        raise _conflict_error(branch, plan.conflicts)
+        raise _conflict_error(branch, plan)
     if plan.keys and ctx.in_transaction:
         ctx.hold_memory(SLOT_LISTS_BYTES)
     write_all(ctx, header.parent, plan.writes)
@@ -105,6 +107,7 @@ def _plan(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
             plan.kinds[change.kind] += 1
         if change is not None and change.is_conflict:
             plan.conflicts.append(key)
+            plan.has_unread |= kept is not None and kept.is_unread
         plan.keys.append(key)
     return plan
 
@@ -114,10 +117,13 @@ def _copy_of(database: Database, key: bytes) -> KeyWrite:
     return KeyWrite(key, value_type_of(value).clone(value), database.expiries.get(key))
 
 
-def _conflict_error(branch: Branch, keys: list[bytes]) -> CommandError:
+def _conflict_error(branch: Branch, plan: Plan) -> CommandError:
+    keys = plan.conflicts
     names = ", ".join(f"'{printable_arg(key)}'" for key in keys[:_CONFLICTS_NAMED])
     if len(keys) > _CONFLICTS_NAMED:
         names += f" and {len(keys) - _CONFLICTS_NAMED} more"
+    if plan.has_unread:
+        names += " (a list, stream or time series that is too large to compare counts as changed)"
     return CommandError(
         f"{branch.header} and its parent have both changed {names}, so nothing was merged. BRANCH.DIFF shows the "
         "conflicts; merge with OURS to keep the parent's values, or THEIRS to take the branch's",

@@ -131,6 +131,9 @@ class PagedList(Journaled, unsaved=("_bounds", "_pages", "paged_bytes", "paged_l
 
     def bytes_between(self, start: int, stop: int) -> int:
         """At most two pages are read."""
+        if stop - start == len(self):  # this case only saves time
+            size = self.paged_bytes - _LENGTH_BYTES * (self.paged_length + len(self._pages))
+            return size + sum([end.bytes_between(0, len(end)) for end in (self.head, self.tail)])
         size, bounds = 0, self._bounds
         for number, first, end in self._spans(start, stop):
             if 0 <= number < len(self._pages) and end - first == bounds[number + 1] - bounds[number]:

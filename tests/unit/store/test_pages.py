@@ -15,6 +15,7 @@ from chaos.fuzz.replicated import _reload
 from chaos.fuzz.spilling import EagerTier
 from chaos.tier import MemoryEngine
 from raftkv.access.scripts import as_unrestricted
+from raftkv.branches import fingerprints
 from raftkv.errors import ColdReadError, CommandError, LimitError
 from raftkv.machine import memory
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
@@ -557,6 +558,36 @@ def test_a_branch_does_not_pay_for_the_pages_that_it_shares(kind):
         for database, group in (0, PLAIN), (1, PLAIN), (2, TXN):  # the parent has no reservation
             assert not isinstance(one.send([EDITS[kind]], group, database)[0], CommandError)
     assert digest_of(node.machine.keyspace) == digest_of(plain.machine.keyspace)
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_value_that_is_too_long_to_compare_is_not_read_and_counts_as_a_conflict(kind, monkeypatch):
+    monkeypatch.setattr(fingerprints, "_READ_BYTES_MIN", 0, raising=False)
+    node, store, plain = twins(kind, ["EXISTS k"])
+    reads, conflict = store.reads, {b"key": b"k", b"change": b"changed", b"conflict": 1}
+    for one in (node, plain):
+        one.send(["BRANCH.CREATE b1 DB 1"])
+        one.send([EDITS[kind]], database=1)
+        edited = one.machine.keyspace.databases[1].stored(b"k")
+        assert one.send(["BRANCH.DIFF b1"]) == [[b"0", [conflict]]]
+        assert one.send(["BRANCH.DROP b1 IFUNCHANGED"])[0].code == "CONFLICT"
+        assert "too large to compare" in str(one.send(["BRANCH.MERGE b1"])[0])
+        assert one.send(["BRANCH.MERGE b1 THEIRS"])[0][b"changed"] == 1
+        assert len(one.value()) == len(edited)
+        one.send(["DEL k"], database=1)
+        one.send(["DEL k"])
+        assert one.send(["BRANCH.DIFF b1"]) == [[b"0", []]]
+    assert store.reads - reads < 10
+    assert digest_of(node.machine.keyspace) == digest_of(plain.machine.keyspace)
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_paged_value_within_the_limit_on_examined_elements_is_compared(kind, monkeypatch):
+    monkeypatch.setattr(fingerprints, "_READ_BYTES_MIN", 0, raising=False)
+    node, _ = filled(kind)
+    node.send(["BRANCH.CREATE b1 DB 1"])
+    node.send([EDITS[kind]], database=1)
+    assert node.send(["BRANCH.MERGE b1"])[0][b"changed"] == 1
 
 
 def test_one_database_of_each_request_may_copy_into_the_reserve():
