@@ -9,7 +9,7 @@ Replicas differ in what they really share. What a write may copy therefore follo
   without a reservation, once per log entry.
 * **With tiering**, the copy of a large collection shares its pages, and the tier takes the rest afterwards. Until then
   that rest, at most half of ``maxmemory``, fits into the parents' reserve. So a request pays little for such collections,
-  in one database.
+  in one database, unless some member does not tier and therefore copies them whole.
 
 Charges count toward the ceiling of :mod:`raftkv.machine.growth`, which covers the entries in flight.
 """
@@ -114,7 +114,7 @@ class CopyMeter:
         copied = [key for key in shared if key in kept]
         tables = _table_bytes(database, slots)
         size = tables + sum([ROW_BYTES + len(key) for key in shared])
-        may_page = may_be_paged(ctx) and self._reserve_user in {None, number}
+        may_page = _all_members_page(ctx) and self._reserve_user in {None, number}
         pageable = [key for key in copied if _is_large_and_pageable(database, key)] if may_page else []
         size += sum([_value_bytes(database, key, is_pageable=key in pageable) for key in copied])
         if size > self._room(growth):
@@ -191,6 +191,11 @@ def _may_change(ctx: Context, command: Command, argv: Argv) -> bool:
     if "denyoom" in command.flags:
         return not ctx.out_of_memory
     return any(ctx.db.stored(key) is not None for key in command.keys_of(argv))
+
+
+def _all_members_page(ctx: Context) -> bool:
+    limits = ctx.keyspace.job_limits
+    return limits is not None and may_be_paged(ctx) and not limits.has_untiered_member
 
 
 def _table_bytes(database: Database, slots: Iterable[int]) -> int:

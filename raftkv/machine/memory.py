@@ -36,7 +36,7 @@ from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import extensions_of, reclaim
 from raftkv.store.index_builds import all_indexes
-from raftkv.store.jobs import BranchLimits, JobLimits
+from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Keyspace
 
 MEMORY: Final = b"memory"
@@ -46,7 +46,7 @@ EXPIRING: Final = b"EXPIRING"
 KEYSPACE_POLICY: Final = b"keyspace_policy"
 """The setting that holds the eviction policy of all shards. It does not replace a node's own policy ``tier``."""
 _POLICY: Final = b"maxmemory_policy"
-_decode_job_limits: Final = msgspec.msgpack.Decoder(BranchLimits | None).decode
+_decode_job_limits: Final = msgspec.msgpack.Decoder(JobLimits | None).decode
 
 
 def settings_group(values: Mapping[str, str]) -> Group:
@@ -103,7 +103,7 @@ class _Packed(msgspec.Struct, array_like=True):
 
     Omitted if there is no limit, as older nodes expect.
     """
-    job_limits: BranchLimits | None = None
+    job_limits: JobLimits | None = None
     """Omitted if there are none, as is always the case below cluster version 10."""
 
 
@@ -221,7 +221,7 @@ class MemoryState:
         self._use_job_limits(keyspace, limits)
 
     def _use_job_limits(self, keyspace: Keyspace, limits: JobLimits | None) -> None:
-        self.job_limits = keyspace.job_limits = limits and limits.with_branch_index(limits.branch_index)
+        self.job_limits = keyspace.job_limits = limits
         for extension in extensions_of(keyspace):
             extension.limits_changed()
 

@@ -15,6 +15,7 @@ import msgspec
 TABLE_SHARE: Final = 16
 """There are about a dozen tables. Even if all are full, RAM must remain for the clients' buffers and for a request."""
 TABLE_BYTES_MIN: Final = 4 * 1024 * 1024
+_VERSION_10_FIELDS: Final = 4
 
 
 class JobLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -30,31 +31,18 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     """0 without tiering. In cluster version 10, the size of the values that one command may hold."""
     request_bytes_max: int = 0
     """What one request may use beyond ``maxmemory`` (:mod:`raftkv.commands.request_memory`)."""
+    branch_index: int = 0
+    """The RAM can hold what parents copy for the branches up to this entry (:mod:`raftkv.branches.copies`)."""
+    has_untiered_member: bool = False
+    """Whether the leader tiers, and another member holds all values in memory."""
 
     @property
     def fields(self) -> tuple[object, ...]:
-        """The form that is stored and hashed. Cluster version 10 lacks the last field."""
-        return msgspec.structs.astuple(self)[: None if self.request_bytes_max else -1]
-
-    @property
-    def branch_index(self) -> int:
-        """The RAM can hold what parents copy for the branches up to this entry (:mod:`raftkv.branches.copies`)."""
-        return 0
-
-    def with_branch_index(self, index: int) -> JobLimits:
-        """Return these limits with another :attr:`branch_index`. Without one, they keep their shorter stored form."""
-        fields = self.is_paused, self.admitted, self.pending_bytes_max, self.command_bytes_max, self.request_bytes_max
-        return BranchLimits(*fields, index) if index else JobLimits(*fields)
-
-
-class BranchLimits(JobLimits, frozen=True):
-    """The limits while a branch exists."""
-
-    reserved_index: int = 0
-
-    @property
-    def branch_index(self) -> int:
-        return self.reserved_index
+        """The form that is stored and hashed. It leaves out the trailing zeros that cluster version 10 lacks."""
+        fields = msgspec.structs.astuple(self)
+        while len(fields) > _VERSION_10_FIELDS and not fields[-1]:
+            fields = fields[:-1]
+        return fields
 
 
 def table_share(spare_bytes: int) -> int:

@@ -187,6 +187,11 @@ class MemoryUsage:
             self._large[key] = self._resident_length(key, value), size
 
     # ------------------------------------------------------------ pages
+    @property
+    def paged_bytes(self) -> int:
+        """The size of the pages of the collections that this database counts."""
+        return sum([paged_bytes(self.database.stored(key)) for key in self._fixed])
+
     def _may_estimate(self, key: bytes, value: Any, elements: int, size: int) -> bool:
         """Return whether scaling a measured size is good enough for the tier."""
         if key in self._fixed:  # nothing refuses its writes, and a few long elements could fill the RAM

@@ -707,7 +707,7 @@ def branched_machine() -> StateMachine:
 def machine_with_reserved_copies() -> StateMachine:
     """Return a state whose limits name a branch, and whose growth includes what that branch has copied."""
     machine = StateMachine()
-    limits = ceiling_group(0, 1 << 20), jobs_group(JobLimits(False, (), 0, 0, 1 << 20).with_branch_index(9))
+    limits = ceiling_group(0, 1 << 20), jobs_group(JobLimits(False, (), 0, 0, 1 << 20, 9))
     created = (plain_group(b"SADD set a b".split(), b"BRANCH.CREATE b DB 5".split()),)
     for index, groups in enumerate((created, (*limits, plain_group(b"SADD set c".split())._replace(database=5))), 9):
         machine.apply(index, header(STAMP_MS, V11) + b"".join(map(encode_group, groups)))

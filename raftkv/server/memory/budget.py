@@ -19,6 +19,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftkv.branches.table import headers_of
 from raftkv.commands.request_memory import beside_copies
 from raftkv.config import LEARNED_POLICY, TIER_POLICY, Settings
@@ -149,6 +151,8 @@ class MemoryBudget:
         self._usage = KeyspaceUsage(rng, self._configure)
         self._indexed = False, False
         self._peer_limit = 0
+        self._copied_page_bytes = 0
+        """The pages of the values in branches. They may be shared here, while a peer that does not tier has copies."""
         self._now_ms = self._next_search_ms = 0
         self._freeing = 0
         """The bytes that proposed but not yet applied evictions will free."""
@@ -269,6 +273,8 @@ class MemoryBudget:
                 self.used += self.owed_bytes()
         if self.cold_store is not None and self.usages:
             self.used += self.cold_store.memory + self.engine_bytes
+        if self._has_untiered_peer:
+            self._copied_page_bytes = sum([one.paged_bytes for one in self.usages.values() if one.database.is_copy])
         self.peak = max(self.peak, self.used)
         if self.function is not None:
             self.function.update(self._machine.keyspace.library.functions, now_ms)
@@ -348,11 +354,15 @@ class MemoryBudget:
         return max(above, -self._peer_room)
 
     @property
+    def _has_untiered_peer(self) -> bool:
+        return self.tiers and self._peer_limit > 0
+
+    @property
     def _peer_room(self) -> int:
         """About how many more bytes fit on the peers that hold all values in memory, while this node tiers."""
         if not self._peer_limit:
             return MAX_HEADROOM_BYTES
-        return self._peer_limit - (self.used - self.engine_bytes + self.cold_bytes)
+        return self._peer_limit - (self.used - self.engine_bytes + self.cold_bytes + self._copied_page_bytes)
 
     @property
     def free_bytes(self) -> int | None:
@@ -472,15 +482,17 @@ class MemoryBudget:
             tuple(admitted),
             max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES)),
             min(self.tier_limit + self.available // REQUEST_SHARE, MAX_HEADROOM_BYTES) if self.tiers else 0,
-            self._least_spare_bytes if version in REQUEST_BUDGET else 0,
         )
-        if limits.request_bytes_max:
-            limits = limits.with_branch_index(self._reserved_branch_index(logged))
+        if version in REQUEST_BUDGET:
+            limits = replace(
+                limits,
+                request_bytes_max=self._least_spare_bytes,
+                branch_index=self._reserved_branch_index(logged),
+                has_untiered_member=self._has_untiered_peer,
+            )
         if (
             logged is not None
-            and (logged.is_paused, logged.admitted) == (limits.is_paused, limits.admitted)
-            and (logged.command_bytes_max, logged.request_bytes_max, logged.branch_index)
-            == (limits.command_bytes_max, limits.request_bytes_max, limits.branch_index)
+            and replace(logged, pending_bytes_max=limits.pending_bytes_max) == limits
             and 2 * abs(logged.pending_bytes_max - limits.pending_bytes_max) <= self.slack
         ):
             return []
@@ -495,10 +507,12 @@ class MemoryBudget:
             self._newest_branch = newest, swept
         # Until all slots are swept again, each older branch may keep a version of the data that `used` lacks.
         versions = 1 if swept >= self._newest_branch[1] + SLOTS else len(headers)
-        room = (self.tier_limit or self.limit) + spare - beside_copies(spare) - self.used
-        if len(headers) == 1 or versions * self.used <= room:
+        limit, used = self.tier_limit or self.limit, self.used
+        if self._has_untiered_peer:
+            limit, used = self._peer_limit, self._peer_limit - self._peer_room
+        if len(headers) == 1 or versions * used <= limit + spare - beside_copies(spare) - used:
             return newest
-        if versions == 1 and self.used <= (self.tier_limit or self.limit) + self.slack:
+        if versions == 1 and used <= limit + self.slack:
             return newest
         return 0 if logged is None else logged.branch_index
 

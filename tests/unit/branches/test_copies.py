@@ -50,7 +50,7 @@ NO_ROOM = "OOM this write must first copy data that a branch shares"
 
 def limit(node, budget=BUDGET, *, is_reserved=True):
     node.apply_group(ceiling_group(0, node.machine.runner.growth.grown + budget))
-    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, budget // 20).with_branch_index(node.index * is_reserved)))
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, budget // 20, branch_index=node.index * is_reserved)))
     return node
 
 
@@ -147,7 +147,7 @@ def test_absent_keys_can_be_polled_without_room():
 def test_a_parent_edits_its_values_however_full_the_node_is():
     node = with_branches(SET)
     go_far_above(node)
-    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, BUDGET).with_branch_index(node.index)))
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, BUDGET, branch_index=node.index)))
     assert error_of(node.write("SREM k a", database=1)).startswith(NO_ROOM)
     assert node.write(f"SREM k 0{PART}") == 1
 
@@ -204,7 +204,7 @@ def test_every_write_is_charged_before_it_copies(group, copies, monkeypatch):
     node = twins.Node(twins.Profile(has_branch=True, has_listeners=False, has_search=True))
     node.prepare(twins.commands("BRANCH.DROP b; BRANCH.CREATE b DB 9"), database=0)
     node.apply(ceiling_group(0, 1 << 30))
-    node.apply(jobs_group(JobLimits(False, (), 0, 0, 1 << 30).with_branch_index(1 << 30)))
+    node.apply(jobs_group(JobLimits(False, (), 0, 0, 1 << 30, branch_index=1 << 30)))
     snapshot = [*node.machine.dump()]
     monkeypatch.setattr(CopyMeter, "_room", lambda *_: 0)
     for name, calls in cases.requests_of(group).items():
@@ -326,7 +326,7 @@ def test_replicas_refuse_alike_whatever_they_share(seed):
     for step in range(120):
         if step % 8 == 0:
             room, seen = rng.choice([0, 2000, 20_000, 1 << 20]), steady.machine.index - rng.choice([0, 30])
-            limits = JobLimits(False, (), 1 << 30, 0, room + 500).with_branch_index(seen)
+            limits = JobLimits(False, (), 1 << 30, 0, room + 500, branch_index=seen)
             groups = (
                 ceiling_group(0, steady.machine.runner.growth.grown + room),
                 full_group(full=False),

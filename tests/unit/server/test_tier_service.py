@@ -13,8 +13,10 @@ import pytest
 from chaos.tier import MemoryEngine
 from raftkv.config import Settings
 from raftkv.errors import CommandError
+from raftkv.machine.batch import PLAIN, Group
 from raftkv.machine.memory import settings_group
 from raftkv.machine.required_versions import group_requirement
+from raftkv.protocol.encoder import encode_commands
 from raftkv.server.disk import TierStorage, tier_storage
 from raftkv.server.memory import HeapTrimmer
 from raftkv.server.tier import TierService, TierStats
@@ -310,6 +312,25 @@ async def test_the_leader_respects_the_limits_of_its_peers():
     assert node.fill()
     node.budget.peer_tier_limit = 70_000
     assert not node.fill(), "the keys alone exceed that peer's limit"
+
+
+@on_a_loop
+async def test_a_peer_that_does_not_tier_has_room_for_what_branches_copy():
+    node, peer_limit, size = TieredNode(V11, 4 * MIB), 30 * MIB, 3000 * len(VALUE)
+    node.budget.set_peer_limit(peer_limit)
+    node.budget.peer_spare_bytes = 16 * MIB
+    for _ in range(60):
+        node.lead(commands(*[f"RPUSH k {VALUE}"] * 50))
+    copies = 0
+    for number in range(1, 9):
+        node.lead(commands(f"BRANCH.CREATE b{number} DB {number}"))
+    for number in range(1, 9):
+        (reply,) = node.lead(Group(PLAIN, number, 1, encode_commands([[b"LPOP", b"k"]])))[0]
+        copies += not isinstance(reply, CommandError)
+    assert 0 < copies * size < peer_limit - size + 16 * MIB
+    assert reply.code == "OOM"
+    node.budget.set_peer_limit(0)
+    assert node.lead(Group(PLAIN, 8, 1, encode_commands([[b"LPOP", b"k"]])))[0] == [VALUE.encode()]
 
 
 def test_the_heap_is_trimmed_when_its_overhead_has_grown():
