@@ -149,6 +149,13 @@ def _runs_in(stored: Sequence[Stored]) -> Iterator[PagedBlocks]:
         at += run.length if type(run) is PagedBlocks else 1
 
 
+def _edited(run: PagedBlocks, start: int, stop: int, new: list[AnyBlock]) -> list[Stored]:
+    """Return what takes the place of a page in the list of blocks, once a range of its blocks is replaced."""
+    blocks = run.read()[:]
+    blocks[start:stop] = new
+    return [PagedBlocks.of(run.page.pager, blocks)] * len(blocks) if blocks else []
+
+
 def _read_all(stored: Sequence[Stored]) -> Iterator[AnyBlock]:
     records, previous = read_pages([run.page for run in _runs_in(stored)]), None
     for block in stored:
@@ -168,7 +175,8 @@ class _Saved:
     """
 
     count: int
-    """The number of old blocks that are left. They precede the new ones."""
+    """The position after the old blocks that are left. The new ones follow."""
+    gap: int
     paged: _Paged
     logged: dict[Id, Stored]
     """The old blocks that a step puts back, by their first ID."""
@@ -186,7 +194,7 @@ class _Saved:
             self.steps.append((number, block, sizes))
 
     def log_splice(self, start: int, blocks: list[Stored], added: int) -> None:
-        """Allow blocks to be dropped or, if they are paged and hence old, to be replaced by ``added`` others."""
+        """Allow blocks to be replaced by ``added`` others, which are a gap, or were paged and hence are old."""
         if old := blocks[: max(self.count - start, 0)]:
             self.steps.append((start, old, (added,)))
             self.count += added - len(old)
@@ -202,7 +210,7 @@ class Stream:
     def __init__(self) -> None:
         self.blocks: list[Stored] = []
         self._gap = 0
-        """The position of the first block. The list holds None before it. It is 0 while the stream is logging."""
+        """The position of the first block. The list holds None before it."""
         self._counts = bytearray(_COUNTS.size)
         self.deleted_id = ID_MIN
         """The highest ID removed by XDEL. Trimming does not affect it."""
@@ -433,10 +441,8 @@ class Stream:
     # ------------------------------------------------------------ savepoints
     def save(self, log: UndoLog) -> bool:
         """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
-        if self._gap:
-            self._close_gap()
         earlier, count = self._saved, len(self.blocks)
-        saved = self._saved = _Saved(count, self._paged, {}, [])
+        saved = self._saved = _Saved(count, self._gap, self._paged, {}, [])
         log.append((Stream._undo, self, saved, earlier, self._counts[:], self.deleted_id, {**self.groups}))
         if count:
             saved.log_block(count - 1, self.blocks[-1])
@@ -460,7 +466,7 @@ class Stream:
                 self.blocks[number] = old
                 if sizes:
                     old.cut_back(*sizes)
-        self._paged = saved.paged
+        self._gap, self._paged = saved.gap, saved.paged
         self._saved, self._counts[:], self.deleted_id, self.groups = earlier, counts, deleted_id, groups or _NO_GROUPS
 
     def _undo_appends(self, last: Block, end: bytes) -> None:
@@ -613,24 +619,25 @@ class Stream:
         return block if isinstance(block, Block) else block.readable().copy()
 
     def _drop_blocks(self, start: int, stop: int) -> None:
+        first, end, rest = start, stop, list[Stored]()
         if self._paged.blocks and start < stop and type(run := self.blocks[stop - 1]) is PagedBlocks:
-            within = max(start, self._start_of(run, stop - 1))
-            self._edit_page(run, within, stop, [])
-            stop = within
-        if start == self._gap and stop * _GAP_SHARE <= len(self.blocks) and self._saved is None:
+            begin = self._start_of(run, stop - 1)
+            first, end = min(start, begin), begin + run.length
+            rest = _edited(run, max(start - begin, 0), stop - begin, [])
+        if start > self._gap:
+            self._splice(first, end, rest)
+            if self._gap * _GAP_SHARE > len(self.blocks):
+                self._splice(0, self._gap, [])
+                self._gap = 0
+        elif stop * _GAP_SHARE <= len(self.blocks):
             gap: list[Any] = [None] * (stop - start)
-            self._splice(start, stop, gap)
+            self._splice(start, end, gap + rest)
             self._gap = stop
         else:
-            self._splice(start, stop, [])
-            if self._gap * _GAP_SHARE > len(self.blocks) or start == self._gap > 0:
-                self._close_gap()
+            self._splice(0, end, rest)
+            self._gap = 0
         if self._paged.blocks:
             self._load_first_page()
-
-    def _close_gap(self) -> None:
-        del self.blocks[: self._gap]
-        self._gap = 0
 
     def _splice(self, start: int, stop: int, new: list[Stored]) -> None:
         """Replace a range of blocks, which must not divide a page."""
@@ -646,7 +653,8 @@ class Stream:
     def _put_back(self, number: int, block: Block, removed: int) -> None:
         """Store a block that has lost entries. The first and the last stay open, because that is where queues change."""
         if type(run := self.blocks[number]) is PagedBlocks:
-            self._edit_page(run, number, number + 1, [block.sealed()])
+            start = self._start_of(run, number)
+            self._splice(start, start + run.length, _edited(run, number - start, number - start + 1, [block.sealed()]))
         else:
             self.blocks[number] = block.sealed() if self._gap < number < len(self.blocks) - 1 else block
         self._grow(-removed)
@@ -780,14 +788,6 @@ class Stream:
     def _start_of(self, run: PagedBlocks, number: int) -> int:
         """Return the first position of the page that holds a block."""
         return bisect_left(self.blocks, run.first, max(number - run.length, self._gap), number, key=_KEY)
-
-    def _edit_page(self, run: PagedBlocks, start: int, stop: int, new: list[AnyBlock]) -> None:
-        """Replace a range of the blocks within one page."""
-        first, blocks = self._start_of(run, start), run.read()[:]
-        blocks[start - first : stop - first] = new
-        self._splice(
-            first, first + run.length, [PagedBlocks.of(run.page.pager, blocks)] * len(blocks) if blocks else []
-        )
 
     def _load_page(self, number: int) -> None:
         if type(run := self.blocks[number]) is PagedBlocks:

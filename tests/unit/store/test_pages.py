@@ -29,7 +29,7 @@ from raftkv.store.jobs import JobLimits
 from raftkv.store.loader import IncrementalLoader
 from raftkv.store.parts import little_endian
 from raftkv.store.spilling import Spiller
-from raftkv.store.stream import Stream, id_text
+from raftkv.store.stream import ID_MAX, ID_MIN, Stream, id_text
 from raftkv.store.timeseries import bucket_values
 from raftkv.store.timeseries.aggregation import AGGREGATORS, aggregate
 from raftkv.store.timeseries.samples import Samples
@@ -671,5 +671,33 @@ def test_trimming_a_stream_rarely_shifts_its_blocks_and_no_reply_reveals_that(pa
         for kind, sent in [(PLAIN, calls), (TXN, ["XADD k * f v", add, add, add, LIMIT])][: 1 + (step % 20 == 19)]:
             assert encode(node.send(sent, kind), 3) == encode(reloaded.send(sent, kind), 3), step
         assert value_digest(node.value()) == value_digest(reloaded.value()), step
+    assert len(gaps) > 10
+    assert max(gaps) <= 30
+
+
+@pytest.mark.parametrize("has_hook", [False, True])
+@pytest.mark.parametrize("page_bytes", [0, 12_000])
+def test_a_trim_in_a_savepoint_leaves_a_gap_and_is_rolled_back(page_bytes, has_hook):
+    rng, tier, gaps = Random(page_bytes), EagerTier(page_bytes=page_bytes or 1), set()
+    node, committed, add = Node(), Node(), f"XADD k MAXLEN ~ 400 * f {'v' * 1500}"
+    for one in (node, committed):
+        one.send([add] * 400 + HOOK * has_hook)
+    for step in range(150):
+        if page_bytes and step % 7 == 0:
+            node.machine.keyspace.databases[0].page_out(tier.store, b"k", MIB)
+        fails = rng.random() < 0.5
+        length = rng.choice((0, 9, 360, 395)) if fails else 395
+        ids = [id_text(entry_id).decode() for entry_id in node.value().ids_between(ID_MIN, ID_MAX, None)]
+        calls = [
+            *[add] * rng.randrange(9),
+            f"XTRIM k MAXLEN {length}",
+            f"XDEL k {' '.join(ids[200 : 200 + step % 5 + 1])}",
+        ]
+        calls += [add] * rng.choice((0, 3, 450 * fails))
+        rng.shuffle(calls)
+        node.send(calls + [LIMIT] * fails, TXN)
+        committed.send(["EXISTS k"] if fails else calls)
+        assert node.value() == committed.value(), step
+        gaps.add(len(node.value().blocks) - node.value().block_count)
     assert len(gaps) > 10
     assert max(gaps) <= 30
