@@ -41,7 +41,8 @@ def require_lookups(ctx: Context, count: int, *collections: Any) -> None:
     ):
         raise LimitError(
             f"one command may look up or remove {LOOKUPS_MAX} elements of a collection that is larger than maxmemory, and "
-            f"this one needs {count}; nothing was changed. Use a lower count or a narrower range, and repeat the command"
+            f"this one needs {count}; nothing was changed. Work in steps, with a lower count, a narrower range, SMISMEMBER "
+            "or ZMSCORE"
         )
     ctx.expect(count * _LOOKUP_STEPS * sum([isinstance(value, PagedTable) for value in collections]))
 

@@ -80,6 +80,9 @@ class _Leaf:
     def __len__(self) -> int:
         return self.page_length - self.removed.bit_count() + len(self.added)
 
+    def copy(self) -> _Leaf:
+        return _Leaf(self.added[:], self.page, self.page_length, self.tags, self.removed)
+
     @property
     def paged_bytes(self) -> int:
         return 0 if self.page is None else len(self.page.record)
@@ -123,7 +126,7 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
 
     def copy(self) -> PagedRows:
         copy = PagedRows(self._tag)
-        copy._leaves = [_Leaf(one.added[:], one.page, one.page_length, one.tags, one.removed) for one in self._leaves]
+        copy._leaves = [*map(_Leaf.copy, self._leaves)]
         copy._separators, copy._length = self._separators[:], self._length
         copy.paged_bytes, copy.added_bytes, copy.fixed_bytes = self.paged_bytes, self.added_bytes, self.fixed_bytes
         return copy
@@ -133,15 +136,19 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         return self._length
 
     def __iter__(self) -> Iterator[bytes]:
-        return chain.from_iterable(self.by_leaf())
+        yield from self._leaves[0].rows()  # many readers stop within it
+        yield from chain.from_iterable(self.by_leaf(1))
 
-    def by_leaf(self) -> Iterator[list[bytes]]:
-        """Yield the rows of each leaf. Pages are read in batches, except for the first, where many readers stop."""
-        yield self._leaves[0].rows()
-        leaves = self._leaves[1:]
-        records = read_pages([leaf.page for leaf in leaves if leaf.page is not None])
-        for leaf in leaves:
-            yield leaf.rows(None if leaf.page is None else next(records))
+    def by_leaf(self, start: int = 0) -> Iterator[list[bytes]]:
+        """Return the rows of each leaf as they are now. Pages are read in batches, and only edited leaves are copied."""
+        leaves = self._leaves[start:]
+        pages = [leaf.page for leaf in leaves]
+        edited = {at: leaf.copy() for at, leaf in enumerate(leaves) if leaf.added or leaf.removed}
+        records = read_pages([*filter(None, pages)])
+        return (
+            edited.get(at, _Leaf([], page)).rows(None if page is None else next(records))
+            for at, page in enumerate(pages)
+        )
 
     def between(self, low: bytes, high: bytes, tag: bytes = b"") -> Iterator[bytes]:
         """Yield the rows from ``low`` to below ``high``, in no particular order. A page is read only once it is needed.

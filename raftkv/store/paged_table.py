@@ -168,10 +168,10 @@ class PagedTable(Journaled):
 
     def pieces(self) -> Iterator[bytes]:
         """Return the elements as ``split_container`` does. More may be paged out while they are read."""
-        return chain(split_container(self.head), self._paged_pieces(self._by_order.copy(), self.paged_hashes))
+        return chain(split_container(self.head), self._paged_pieces(self._by_order.by_leaf(), self.paged_hashes))
 
-    def _paged_pieces(self, table: PagedRows, hashes: int) -> Iterator[bytes]:
-        for rows in filter(None, table.by_leaf()):
+    def _paged_pieces(self, leaves: Iterator[list[bytes]], hashes: int) -> Iterator[bytes]:
+        for rows in filter(None, leaves):
             elements = [*map(split_row, rows)]
             hashes -= sum(starmap(self.element_hash, elements))
             yield pack_parts(chain(*[*zip(*elements, strict=True)][: self.columns]))
