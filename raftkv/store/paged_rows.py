@@ -9,13 +9,13 @@ If a few bytes of each row are random, a leaf can keep them in memory as *tags*.
 
 from __future__ import annotations
 
-from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate, chain, compress, pairwise
 from operator import itemgetter
 from typing import Any, Final
 
+from raftkv.fast import pack_parts, unpack_parts
 from raftkv.fast.containers.zsets import FenwickTree
 from raftkv.store.pages import PAGE_BYTES, Page, Pager, read_pages
 from raftkv.util.undo import Journaled
@@ -29,43 +29,11 @@ _SPARSE_SHARE: Final = 4
 ROW_BYTES: Final = 48
 """The memory of an added row, apart from its length."""
 _LEAF_BYTES: Final = 224
-_OFFSET_BYTES: Final = 4
-_PACKED_SEARCHES: Final = 8
-"""This many searches of a page cost about as much as unpacking it, which makes the later ones quick."""
 _KEPT: Final = bytes.maketrans(b"01", b"\1\0")
 
 
-def _pack(rows: list[bytes]) -> bytes:
-    """Return the offsets at which the rows begin and the last one ends, followed by the rows."""
-    offsets = array("I", accumulate(map(len, rows), initial=_OFFSET_BYTES * (len(rows) + 1)))
-    return b"".join([offsets.tobytes(), *rows])
-
-
-class _PageRows:
-    """The rows of a page, which are at first searched without unpacking them."""
-
-    __slots__ = ("_offsets", "_record", "_rows", "_searches")
-
-    def __init__(self, record: bytes) -> None:
-        view = memoryview(record)
-        self._record, self._offsets = record, view[: view[:_OFFSET_BYTES].cast("I")[0]].cast("I")
-        self._rows: list[bytes] = []
-        self._searches = 0
-
-    def at(self, index: int) -> bytes:
-        return self._record[self._offsets[index] : self._offsets[index + 1]]
-
-    def count_before(self, row: bytes) -> int:
-        self._searches += 1
-        if self._searches > _PACKED_SEARCHES:
-            return bisect_left(self._rows or self.all(), row)
-        return bisect_left(range(len(self._offsets) - 1), row, key=self.at)
-
-    def all(self) -> list[bytes]:
-        if not self._rows:
-            record = self._record
-            self._rows = [record[start:end] for start, end in pairwise(self._offsets)]
-        return self._rows
+def _unpack(record: bytes) -> list[bytes]:
+    return unpack_parts(record)[0]
 
 
 class _Leaf:
@@ -91,7 +59,7 @@ class _Leaf:
         """Return the rows in order, as a list that must not be changed. ``record`` saves reading the page."""
         if self.page is None:
             return self.added
-        rows = (self.page.decoded(_PageRows) if record is None else _PageRows(record)).all()
+        rows = self.page.decoded(_unpack) if record is None else _unpack(record)
         if self.removed:
             rows = [*compress(rows, f"{self.removed:0{len(rows)}b}".encode()[::-1].translate(_KEPT))]
         return sorted(rows + self.added) if self.added else rows
@@ -159,12 +127,10 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
             if added := leaf.added:
                 yield from added[bisect_left(added, low) : bisect_left(added, high)]
             if leaf.page is not None and tag in leaf.tags:
-                rows = leaf.page.decoded(_PageRows)
-                for at in range(rows.count_before(low), leaf.page_length):
-                    if (row := rows.at(at)) >= high:
-                        break
+                rows = leaf.page.decoded(_unpack)
+                for at in range(bisect_left(rows, low), bisect_left(rows, high)):
                     if not leaf.removed >> at & 1:
-                        yield row
+                        yield rows[at]
 
     def _ranks(self) -> FenwickTree:
         if self._counts is None:
@@ -174,7 +140,7 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
     def count_before(self, row: bytes) -> int:
         """Return the number of rows below ``row``, which need not be present itself."""
         leaf = self._leaves[number := bisect_right(self._separators, row)]
-        at = 0 if leaf.page is None else leaf.page.decoded(_PageRows).count_before(row)
+        at = 0 if leaf.page is None else bisect_left(leaf.page.decoded(_unpack), row)
         removed = (leaf.removed & (1 << at) - 1).bit_count()
         return self._ranks().before(number) + at - removed + bisect_left(leaf.added, row)
 
@@ -188,12 +154,7 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
         number, at = self._ranks().locate(start) if start else (0, 0)
         left = stop - start
         while left > 0:
-            leaf = self._leaves[number]
-            if leaf.page is None or leaf.removed or leaf.added:
-                rows = leaf.rows()[at : at + left]
-            else:
-                rows = [*map(leaf.page.decoded(_PageRows).at, range(at, min(at + left, leaf.page_length)))]
-            yield from rows
+            yield from (rows := self._leaves[number].rows()[at : at + left])
             number, at, left = number + 1, 0, left - len(rows)
 
     def first_leaf(self) -> list[bytes]:
@@ -227,8 +188,8 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
                 paged.append(row)
         if paged:
             assert leaf.page is not None
-            before = leaf.removed
-            leaf.removed |= sum([1 << at for at in map(leaf.page.decoded(_PageRows).count_before, paged)])
+            before, stored = leaf.removed, leaf.page.decoded(_unpack)
+            leaf.removed |= sum([1 << bisect_left(stored, row) for row in paged])
             self._changed(number, -len(paged), 0, setattr, leaf, "removed", before)
         if not leaf:
             self._rewrite(number, None)
@@ -264,7 +225,7 @@ class PagedRows(Journaled, unsaved=("_counts", "_leaves", "_next", "_separators"
 
     def _paged_leaf(self, pager: Pager, rows: list[bytes]) -> _Leaf:
         tags = b"" if self._tag is None else b"".join(map(itemgetter(self._tag), rows))
-        return _Leaf([], Page(pager, _pack(rows)), len(rows), tags)
+        return _Leaf([], Page(pager, pack_parts(rows)), len(rows), tags)
 
     def _splice(self, of_leaves: slice, leaves: list[_Leaf], of_separators: slice, separators: list[bytes]) -> None:
         for sign, some, between in (
