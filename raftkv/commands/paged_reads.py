@@ -7,7 +7,7 @@ same reason, the number of its lookups is limited by the size of the collection,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, compress
 from typing import Any, Final, TypeVar
 
@@ -73,7 +73,7 @@ def require_span(ctx: Context, zset: ZSet, start: int, stop: int) -> None:
         require_strings(ctx, in_steps(zset.members, start, stop))
 
 
-def require_each(ctx: Context, value: Any, read: Callable[[list[int]], Iterable[bytes]], places: list[int]) -> None:
+def require_each(ctx: Context, value: Any, read: Callable[[list[int]], Iterable[bytes]], places: Sequence[int]) -> None:
     """Like :func:`require_lookups` and :func:`require_strings`, for what ``read`` finds at positions of a value."""
     if may_be_paged(ctx):
         require_lookups(ctx, len(places), value)
