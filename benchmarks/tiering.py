@@ -21,7 +21,7 @@ from benchmarks.cgroup import MemoryGroup
 from benchmarks.processor import children
 from benchmarks.run import FULL, Run
 from benchmarks.systems import LoadedSystem, RaftKV, ThreadGroup, resident_mib, wait_until
-from benchmarks.tools import LoadOptions, Sample
+from benchmarks.tools import BenchError, LoadOptions, Sample
 from benchmarks.turns import alternate, send_command, verified
 from benchmarks.workloads import CLIENTS
 from raftkv.admin import probe
@@ -97,8 +97,17 @@ class Nodes(RaftKV):
         wait_until(lambda: cluster.status(spare), "the new member listens")
         send_command(self.port, "RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}", "LEARNER")
         cluster.wait_ready(WITHIN_S)
-        send_command(self.port, "RAFT.PROMOTE", member.node_id)
+        wait_until(partial(self._promote, member.node_id), "the new member has caught up")
         return time.monotonic() - began
+
+    def _promote(self, node_id: str) -> bool:
+        try:
+            send_command(self.port, "RAFT.PROMOTE", node_id)
+        except BenchError as error:
+            if "has not caught up" not in str(error):
+                raise
+            return False
+        return True
 
     def term(self) -> int:
         return int((self.cluster.status(self.cluster.leader()) or {})["term"])
