@@ -19,7 +19,7 @@ def _library() -> Any:
     try:
         import pyrage
     except ImportError:
-        raise StorageError("encryption needs pyrage: pip install 'raftkv[encryption]'") from None
+        raise StorageError("encryption needs pyrage: pip install pyrage") from None
     return pyrage
 
 

@@ -117,7 +117,7 @@ def _connect(url: str, **more: str) -> Any:
     try:
         from obstore.store import S3Store
     except ImportError:
-        raise StorageError("S3 addresses need obstore: pip install 'raftkv[s3]'") from None
+        raise StorageError("S3 addresses need obstore: pip install obstore") from None
     options["client_options"] = {
         "allow_http": options.get("endpoint", "").startswith("http://"),
         "timeout": os.environ.get("AWS_TIMEOUT") or TIMEOUT,

@@ -25,7 +25,7 @@ def _extra() -> Iterator[None]:
         yield
     except ModuleNotFoundError as error:
         raise ConfigError(
-            f"the operator needs the extra operator ({error}); install it with pip install 'raftkv[operator]'"
+            f"the operator needs the extra operator ({error}); install it with pip install '.[operator]' in a clone"
         ) from None
 
 

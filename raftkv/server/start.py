@@ -168,7 +168,7 @@ def _make_grpc(settings: Settings, tls: NodeTls, metrics: Metrics) -> GrpcServer
         from raftkv.server.grpc import GrpcServer
     except ModuleNotFoundError as error:
         raise ConfigError(
-            f"grpc_listen needs the extra grpc ({error}); install it with pip install 'raftkv[grpc]', or unset grpc_listen"
+            f"grpc_listen needs the extra grpc ({error}); install it with pip install '.[grpc]' in a clone, or unset grpc_listen"
         ) from None
     return GrpcServer(settings, tls.port("grpc"), metrics)
 

@@ -21,7 +21,7 @@ from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.util.callbacks import ignore
 
-MISSING_PACKAGE: Final = "maxmemory-policy tier needs the package rocksdict (pip install 'raftkv[tier]')"
+MISSING_PACKAGE: Final = "maxmemory-policy tier needs the package rocksdict (pip install rocksdict)"
 EXIT_UNSUPPORTED: Final = 2
 """The exit code for invalid settings."""
 STALL_RETRY_S: Final = 0.005

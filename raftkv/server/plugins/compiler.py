@@ -50,9 +50,7 @@ class Compiler:
         future = self._by_digest.get(digest)
         if future is None:
             if importlib.util.find_spec("wasmtime") is None:
-                raise CommandError(
-                    "plugins need the package wasmtime, which this node lacks: pip install 'raftkv[wasm]'"
-                )
+                raise CommandError("plugins need the package wasmtime, which this node lacks: pip install wasmtime")
             if not module.startswith(_MAGIC):
                 raise CommandError("invalid module: it is not in WebAssembly's binary format; send a .wasm file")
             if self._is_closed:

@@ -301,7 +301,7 @@ def test_a_session_retry_on_another_node_gets_the_first_reply_even_without_wasmt
     assert [ask(cluster, "RAFT.SESSION", "RUN", session, 1, 0, *call, at=at) for at in (first, second, bare)] == [1] * 3
     assert ask(cluster, *call, at=second) == 2
     for command in (call, ("PLUGIN.LOAD", "other", HISTOGRAM)):
-        with pytest.raises(RaftKVError, match=r"pip install 'raftkv\[wasm\]'"):
+        with pytest.raises(RaftKVError, match="pip install wasmtime"):
             ask(cluster, *command, at=bare)
     assert len(ask(cluster, "PLUGIN.LIST", at=bare)) == 1
     cluster.wait_converged()

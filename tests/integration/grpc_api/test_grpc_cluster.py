@@ -175,7 +175,7 @@ def test_the_extra_is_needed_only_with_the_setting(make_cluster):
     with_grpc(cluster)
     cluster.start(0)
     assert cluster.processes[0].wait(60) == 2
-    assert "pip install 'raftkv[grpc]'" in cluster.log(0)
+    assert "pip install '.[grpc]' in a clone" in cluster.log(0)
 
 
 def test_dev_opens_the_ports_on_request(tmp_path):

@@ -158,7 +158,7 @@ def test_a_member_that_cannot_tier_is_named(make_cluster):
     cluster.stop(1)
     cluster.extra_env = {}
     cluster.heal()
-    wait_until(lambda: "rocksdict (pip install 'raftkv[tier]'), which n3 lacks" in refusal(), "the package refusal")
+    wait_until(lambda: "rocksdict (pip install rocksdict), which n3 lacks" in refusal(), "the package refusal")
     wait_until(lambda: cluster.status(0)["cluster_version"] == str(LATEST), "the version is committed")
     cluster.stop(2)
     wait_until(lambda: "n3 cannot be reached" in refusal(), "the refusal for a member that is down")
@@ -174,7 +174,7 @@ def test_a_node_without_the_package_exits_rather_than_run_out_of_memory(make_clu
         cluster.extra_env = {0: environment}
         cluster.start_patched(0, WITHOUT_PACKAGE)
         assert cluster.processes[0].wait(30) == 2
-        assert "pip install 'raftkv[tier]'" in cluster.log(0, 1)
+        assert "pip install rocksdict" in cluster.log(0, 1)
 
 
 def test_tiered_and_resident_members_agree(make_cluster):

@@ -63,9 +63,9 @@ def test_a_missing_extra_is_named(monkeypatch):
     for name in ("obstore.store", "pyrage"):
         monkeypatch.setitem(sys.modules, name, None)
     monkeypatch.setattr(os, "environ", KEYS | {"AWS_ENDPOINT_URL": "http://127.0.0.1:1"})
-    with pytest.raises(StorageError, match=r"raftkv\[s3\]"):
+    with pytest.raises(StorageError, match="pip install obstore"):
         Storage().exists("s3://bucket/x")
-    with pytest.raises(StorageError, match=r"raftkv\[encryption\]"):
+    with pytest.raises(StorageError, match="pip install pyrage"):
         Storage(recipients=[RECIPIENT])
 
 
