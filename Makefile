@@ -30,7 +30,8 @@ ARM_BIN := $(CURDIR)/build/arm/bin
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run test test-extended test-docker test-kubernetes check lint types unit docs dist image bench soak sanitize frameworks fuzz \
   lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies downloads programs \
-  test-all all-tests other-builds short-tests short-sanitize short-without-c short-image-python arm wheels
+  test-all all-tests other-builds short-tests short-sanitize short-without-c short-image-python arm wheels \
+  dependencies editable-wheel
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{sub("%", "PART", $$1); printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -74,17 +75,18 @@ short-sanitize: $(TOOLS)
 short-without-c:
 	@RAFTKV_FAST_PATH=python $(MAKE) --no-print-directory short-tests SHORT="$(SHORT) tests/unit/rollback/test_nested.py"
 
-# `make setup` installs this interpreter. The run imports too little for precompiled dependencies to pay.
+# `make setup` installs this interpreter.
 IMAGE_PYTHON := build/python/bin/python3
 
 short-image-python:
 	@if [ -z "$$CI" ] && [ ! -x $(IMAGE_PYTHON) ]; then echo "the image's Python is NOT TESTED" >&2; exit; fi; \
-	PIP_COMPILE=0 $(MAKE) --no-print-directory short-tests PYTHON=$(IMAGE_PYTHON) VENV=build/image-python
+	$(MAKE) --no-print-directory short-tests PYTHON=$(IMAGE_PYTHON) VENV=build/image-python
 
 # Importing only the files that have quick tests saves each worker half a minute. tests/conftest.py sets the marker.
 QUICK = tests/unit tests/compatibility $$(grep -rl --include='test_*.py' mark.quick tests/integration tests/simulation)
 
 quick-tests: $(TOOLS)
+	@echo "collecting and running the quick tests"
 	@$(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 -m 'quick and not soak' $(QUICK)
 
 # Cluster tests wait for half of their time, so there are three workers for two cores. One more runs simulations in the
@@ -110,7 +112,7 @@ test-docker: $(TOOLS) docker-dependencies ## test the image and docker/compose.y
 	  $(TEST_BASE) $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
 
-test-kubernetes: $(TOOLS) ## test the chart and the operator in the kubectl context CONTEXT, which can run IMAGE and OLD_IMAGE (of 61f1494d)
+test-kubernetes: $(TOOLS) ## test the chart and the operator in the kubectl context CONTEXT, which can run IMAGE and OLD_IMAGE (of release 0.1.7)
 	$(if $(and $(filter command line,$(origin CONTEXT)),$(CONTEXT),$(IMAGE)),,$(error name a cluster for tests and an image: make test-kubernetes CONTEXT=kind-kind IMAGE=raftkv:TAG))
 	@KUBERNETES_TEST_CONTEXT="$(CONTEXT)" KUBERNETES_TEST_IMAGE="$(IMAGE)" KUBERNETES_TEST_OLD_IMAGE="$(OLD_IMAGE)" \
 	  $(BIN)/python -m pytest --timeout 1800 $(or $(ARGS),tests/kubernetes)
@@ -168,9 +170,9 @@ soak-python-processes: setup
 soak-arm: $(TOOLS) arm
 	@ARM_PYTHON=$(ARM_BIN)/python SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SOAK_arm) $(ARGS)
 
-# The quick unit tests under emulation. The parts take the files in turn.
+# The unit tests under emulation. The parts take the files in turn.
 $(ARM_UNIT_SHARES:%=soak-arm-unit-%): soak-arm-unit-%: arm
-	@$(ARM_BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 1200 -m 'quick and not soak and not native' $(ARGS) \
+	@$(ARM_BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 1200 -m 'not extended and not soak and not native' $(ARGS) \
 	  $$(find tests/unit tests/compatibility -name 'test_*.py' | sort | awk 'NR % $(words $(ARM_UNIT_SHARES)) == $* - 1')
 
 sanitize: $(TOOLS) ## test and fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
@@ -239,6 +241,7 @@ lint: $(TOOLS)
 	@$(BIN)/ruff format --check .
 
 types: $(TOOLS)
+	@echo "checking types"
 	@$(BIN)/mypy
 
 unit: $(TOOLS)
@@ -266,28 +269,43 @@ system-packages:
 	@PYTHON=$(PYTHON) tests/setup/system-packages.sh
 
 # Install the build tools first and disable build isolation, which would ignore their locked versions.
-# Precompile the bytecode, or every start would recompile everything when PYTHONDONTWRITEBYTECODE is set.
+# Most modules of the dependencies are never imported, so they are not precompiled.
 # An environment of another Python version is replaced, because `venv` would keep its interpreter.
 # The stamp file lets later runs skip the installation until a prerequisite changes.
-INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --upgrade $(LOCK:%=--constraint %)
+INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile --no-build-isolation --upgrade \
+  $(LOCK:%=--constraint %)
 BUILD_INPUTS := pyproject.toml release/extension.py $(LOCK) $(shell find raftkv persistence -name '*.[ch]')
 $(INSTALLED): $(BUILD_INPUTS)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("raftkv needs Python 3.11 or newer: PYTHON=...")'
-	@echo "installing into $(VENV)"
+	@echo "creating the virtual environment $(VENV)"
 	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
 	@$(PYTHON) -m venv $(VENV)
 	@$(INSTALL) pip setuptools
-	@$(INSTALL) --no-build-isolation --editable '.[all]'
-	@$(BIN)/python -m compileall -q raftkv persistence chaos
+	@+$(call beside,editable-wheel,dependencies)
+	@$(INSTALL) --no-deps --force-reinstall $(VENV)/wheel/*.whl
 	@touch $@
 
-# Installing the extra through raftkv itself would compile the C extension again. Most of the tools' modules are never
-# imported, so they are not precompiled.
+# Installs the requirements that the Python expression $(1) selects. Installing them through raftkv would first build it.
+install-declared = $(BIN)/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+  extras = project["optional-dependencies"]; print(*$(1), sep="\n")' >$(VENV)/wanted.txt && \
+  $(INSTALL) --requirement $(VENV)/wanted.txt
+
+# Without bytecode, every node would compile raftkv at its start.
+dependencies:
+	@echo "installing the dependencies"
+	@$(call install-declared,sum((extras[name] for name in extras.keys() - {"all", "dev"}), project["dependencies"]))
+	@$(BIN)/python -m compileall -q raftkv persistence chaos
+
+# This only builds, because two pips cannot safely change one environment at the same time.
+editable-wheel:
+	@echo "compiling the C extension, which takes up to a minute"
+	@rm -rf $(VENV)/wheel
+	@nice $(BIN)/python -c 'from setuptools import build_meta; build_meta.build_editable("$(VENV)/wheel")' \
+	  >$(VENV)/build.log 2>&1 || { cat $(VENV)/build.log; exit 1; }
+
 $(TOOLS): $(INSTALLED)
-	@echo "installing the development tools into $(VENV)"
-	@$(BIN)/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-	  print(*project["optional-dependencies"]["dev"], sep="\n")' >$(VENV)/tools.txt
-	@$(INSTALL) --no-compile --requirement $(VENV)/tools.txt
+	@echo "installing the development tools"
+	@$(call install-declared,extras["dev"])
 	@touch $@
 
 # uv runs at full speed, where pip would be emulated. The name of the C extension includes the architecture, so both
