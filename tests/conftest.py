@@ -25,6 +25,37 @@ from tests.unit.examples import SOAKING
 
 QUICK_FOLDERS = ("tests/unit/", "tests/compatibility/")
 """``make test`` runs these tests unless they are marked ``extended``, and others only if they are marked ``quick``."""
+EXHAUSTIVE = tuple(
+    f"tests/unit/{path}"
+    for path in (
+        "branches/test_copies.py",
+        "branches/test_snapshots.py",
+        "commands/test_json_memory.py",
+        "eventual/test_eventual_costs.py",
+        "eventual/test_eventual_rollback.py",
+        "eventual/test_eventual_snapshots.py",
+        "fast/test_container_undo.py",
+        "fast/test_pending_rows.py",
+        "indexes/test_index_cache.py",
+        "machine/test_refusals.py",
+        "machine/test_request_memory.py",
+        "persistence/test_decoders_fuzz.py",
+        "rollback/test_every_write.py",
+        "scripting/native/",
+        "scripting/test_large_functions.py",
+        "scripting/test_ranges.py",
+        "scripting/test_script_arithmetic.py",
+        "scripting/test_script_hidden_work.py",
+        "scripting/test_scripts_v3.py",
+        "scripting/test_watchdog.py",
+        "server/shards/",
+        "server/test_beyond_maxmemory.py",
+        "store/test_paged_containers.py",
+        "store/test_pages.py",
+        "store/test_undo_types.py",
+    )
+)
+"""Unit tests that are short one by one, but together would double the time of ``make test``, which leaves them out."""
 CLUSTERS = "tests/integration/"
 """Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
 SHARED_FIXTURE_FOLDERS = ("tests/integration/console/", "tests/integration/backups/")
@@ -37,7 +68,12 @@ SIMULATED = (
     *(f"tests/unit/{folder}/" for folder in ("branches", "history", "hooks", "machine", "server/shards", "store")),
 )
 """Tests in virtual time, which need CPU but are not timing-sensitive. The longest come first."""
-SHARED_FIXTURE_PATHS = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/test_coverage.py")
+SHARED_FIXTURE_PATHS = (
+    CLUSTERS,
+    "tests/differential/test_eventual.py",
+    "tests/simulation/test_coverage.py",
+    "tests/unit/test_architecture.py",
+)
 """Paths in which the tests of a file share an expensive fixture."""
 NICENESS = 10
 """Niceness of the background worker: about a tenth of a contended core, plus all idle time."""
@@ -116,7 +152,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.startswith(QUICK_FOLDERS) and not item.get_closest_marker("extended"):
+    is_slow = item.nodeid.startswith(EXHAUSTIVE) or item.get_closest_marker("extended")
+    if item.nodeid.startswith(QUICK_FOLDERS) and not is_slow:
         item.add_marker(pytest.mark.quick)
 
 
