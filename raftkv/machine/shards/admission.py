@@ -1,12 +1,13 @@
 """Finds what would make a part fail on this shard alone, while the other shards commit theirs.
 
-Shards can differ in their number of databases, in how far their copy of the catalog has come, and in their free disk
-space. The checks raise CommandError, which refuses the whole transaction.
+Shards can differ in their number of databases, in how far their copy of the catalog has come, in their free disk
+space and in their time. The checks raise CommandError, which refuses the whole transaction.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
@@ -17,7 +18,12 @@ from raftkv.errors import CommandError, LimitError, MissingDatabaseError
 from raftkv.machine.modes import EventualPlaceholder, RemoteDatabase
 from raftkv.machine.shards.transaction_orders import Part
 from raftkv.machine.transactions import discarded
+from raftkv.rules import versioned
+from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace
+
+AHEAD_MS_MAX: Final = 10_000
+"""How much later than this shard's time a part may use keys that have deadlines."""
 
 
 def check_databases(keyspace: Keyspace, part: Part, *, has_keys: bool) -> None:
@@ -54,6 +60,24 @@ def check_scripts(part: Part, alarm: CommandError) -> None:
     for argv in map(unwrap_script, part.commands):
         if argv[0].upper() in SCRIPTS and lookup(argv).write:
             raise discarded(alarm)
+
+
+@versioned
+def check_time(context: Context, shard: int | None, keys: frozenset[bytes] | None, time_ms: int) -> None:
+    """Refuse to run at the time of a shard that is far ahead, at which live keys could seem expired. ``keys`` is None
+    if the part may use any key of its slots.
+    """
+    if (ahead_ms := time_ms - context.now_ms) <= AHEAD_MS_MAX:
+        return
+    for database in context.keyspace.databases:
+        if database.next_expiry_ms is not None and (
+            keys is None or any(key in database.expiries or type(database.stored(key)) is ExpiringHash for key in keys)
+        ):
+            raise LimitError(
+                f"another shard's time is {ahead_ms / 1000:.0f} s ahead of that of shard {shard}, whose keys would expire early; "
+                "nothing was done. Synchronize the clocks of all hosts. If they agree, one was ahead earlier: move the "
+                "slots off that other shard"
+            )
 
 
 def _databases_named(keyspace: Keyspace, part: Part, name: bytes, count: int) -> Iterator[list[int]]:

@@ -450,6 +450,7 @@ class TransactionState:
             return Outcome("locked")
         if (ran := _hooks_ran(part)) is not None and ran[1] != hooks_checksum(keyspace):  # a change is on its way
             return Outcome("locked")
+        admission.check_time(context, host.shards.number, claim.keys, time_ms)
         if host.runner.refusal is not None and (isinstance(order, orders.Prepare) or order.is_prepared):
             admission.check_scripts(part, host.runner.refusal)
         # Memory is freed first, because that may evict keys and so is no part of the transaction.
