@@ -7,6 +7,9 @@ awaited for at most :data:`ACK_TIMEOUT_S`; when it returns, it receives the subs
 
 Updates, messages and acknowledgements share one ordered link. When a link breaks, the peer's subscriptions are dropped.
 When it is restored, both sides send their full state.
+
+Messages for a peer that falls too far behind are dropped. The peer is told before it gets any later message, and disconnects
+the subscribers who missed them, as Redis does at its output buffer limit.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import msgspec
 
 from raftkv.errors import CommandError, ProtocolError
 from raftkv.serialization import encode_msgpack
-from raftkv.server.client_state import SubscriptionType
+from raftkv.server.client_state import CHANNEL, PATTERN, SubscriptionType
 from raftkv.server.pubsub.acks import ACK_TIMEOUT_S, Acks, CallLater
 from raftkv.server.pubsub.table import KINDS, SubscriptionTable
 from raftkv.server.telemetry import containment
@@ -43,6 +46,8 @@ class SubscriptionUpdate(msgspec.Struct, array_like=True, tag=0):
     """Whether the sender requests the receiver's full state."""
     after: int = 0
     """The entry that has to be applied before any later message is delivered. Older versions ignore it."""
+    missed: list[tuple[int, bytes]] = []
+    """The receiver's subscriptions, as (kind, name), for which messages were dropped. Older versions ignore it."""
 
 
 class SubscriptionAck(msgspec.Struct, array_like=True, tag=1):
@@ -86,6 +91,10 @@ class PeerSubscriptions:
         """The subscriber counts of each peer."""
         self._outbox: dict[str, list[Item]] = {}
         """The items to send at the end of this event loop iteration."""
+        self._missed: dict[str, set[tuple[int, bytes]]] = {}
+        """The subscriptions of each peer that it has yet to end."""
+        self.disconnect: Callable[[SubscriptionType, bytes], None] = lambda *_: None
+        """Disconnects this node's subscribers of a channel or pattern."""
         self._acks = Acks[str](call_later)
         self.is_backed_up: Callable[[str], bool] = lambda _peer: False
         """Returns whether so much waits for a peer that its messages are dropped."""
@@ -103,9 +112,29 @@ class PeerSubscriptions:
         for peer, names in self._names.items():
             if count := sum(names.matching(kind, channel)):
                 receivers += count
-                if not self.is_backed_up(peer):
+                if self.is_backed_up(peer):
+                    self.note_dropped(peer, kind, channel)
+                else:
                     self._send(peer, Published(kind, channel, message, after))
         return receivers
+
+    def note_dropped(self, peer: str, kind: SubscriptionType, channel: bytes) -> None:
+        """Have a peer disconnect the subscribers who should have received a message."""
+        if (names := self._names.get(peer)) is None:
+            return
+        if peer not in self._missed:
+            self.call_later(0, partial(self._report_missed, peer))
+        missed = self._missed.setdefault(peer, set())
+        if channel in names.by_type[kind]:
+            missed.add((kind, channel))
+        if kind == CHANNEL:
+            missed.update((PATTERN, pattern) for pattern, _ in names.patterns_of(channel))
+
+    def _report_missed(self, peer: str) -> None:
+        if peer in self._missed and self.is_backed_up(peer):
+            self.call_later(ACK_TIMEOUT_S, partial(self._report_missed, peer))
+        elif peer in self._missed:
+            self._send(peer, SubscriptionUpdate([]))
 
     def receivers(self, kind: SubscriptionType, channel: bytes) -> int:
         """Return the number of clients on peers that would receive a message on this channel."""
@@ -139,7 +168,14 @@ class PeerSubscriptions:
     def _flush(self) -> None:
         outbox, self._outbox = self._outbox, {}
         for peer, items in outbox.items():
-            if not self._links.send_application(peer, CHANNELS_MARK + encode_msgpack(items)):
+            if peer in self._missed:
+                items.insert(0, SubscriptionUpdate([], missed=sorted(self._missed[peer])))
+            if self._links.send_application(peer, CHANNELS_MARK + encode_msgpack(items)):
+                self._missed.pop(peer, None)
+            else:
+                for item in items:
+                    if isinstance(item, Published):
+                        self.note_dropped(peer, KINDS[item.kind], item.channel)
                 # The link was full, so resend the full state later.
                 self.call_later(ACK_TIMEOUT_S, partial(self.on_link, peer, True))
 
@@ -180,6 +216,8 @@ class PeerSubscriptions:
                     names.put(KINDS[number], name, clients)
             else:
                 names.drop(KINDS[number], name)
+        for number, name in update.missed:
+            self.disconnect(KINDS[number], name)
         self.hold_until(update.after)
         if update.number:
             self._send(peer, SubscriptionAck(update.number))

@@ -25,7 +25,7 @@ from raftkv.server.telemetry import Logger
 
 PUBLISH: Final = Method[list[tuple[bytes, bytes]], int]("publish", list[tuple[bytes, bytes]], int, repeatable=False)
 QUEUED_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Further messages for a shard are dropped while this much is waiting for it."""
+"""Further messages for a shard are dropped while this much is waiting for it, and their subscribers are disconnected."""
 _OVERHEAD_BYTES: Final = 100
 
 
@@ -77,6 +77,7 @@ class ShardRelay:
             outbox = self._outboxes.get(shard.number) or self._outboxes.setdefault(shard.number, _Outbox())
             if outbox.size >= QUEUED_BYTES_MAX:
                 self._report_loss(shard.number, "it is receiving them too slowly")
+                self._links.note_dropped(shard.number, channel)
                 continue
             outbox.messages.append((channel, message))
             outbox.size += _OVERHEAD_BYTES + len(channel) + len(message)

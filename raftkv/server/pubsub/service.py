@@ -46,7 +46,7 @@ class PubSub(Component):
         self._is_live = is_live
         self.peers = peers
         peers.local_counts, peers.deliver = self._local_counts, self._deliver_after
-        peers.hold_until = self._held.hold_until
+        peers.hold_until, peers.disconnect = self._held.hold_until, self._disconnect
         self._subscribers: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
         """The subscribers, by name and client id."""
         self._proxies: SubscriptionTable[dict[int, Client]] = SubscriptionTable()
@@ -74,6 +74,7 @@ class PubSub(Component):
     def count_other_shards(self, nodes: PeerSubscriptions) -> None:
         """Exchange the counts of channels and patterns with the nodes of other shards. Messages take :attr:`relay`."""
         self._other_shards.append(nodes)
+        nodes.disconnect = self._disconnect
         nodes.local_counts = lambda: [item for item in self._local_counts() if item[0] != SHARD]
 
     @property
@@ -179,6 +180,11 @@ class PubSub(Component):
         tables = *self._subscribers.by_type, *self._proxies.by_type
         groups = [clients for names in tables for clients in names.values()]
         for client in {number: client for clients in groups for number, client in clients.items()}.values():
+            client.close()
+
+    def _disconnect(self, kind: SubscriptionType, name: bytes) -> None:
+        for client in [*self._subscribers.by_type[kind].get(name, {}).values()]:
+            self.forget(client)
             client.close()
 
     def _leave(self, kind: SubscriptionType, name: bytes, client: Client) -> None:

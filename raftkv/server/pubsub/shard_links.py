@@ -57,6 +57,12 @@ class ShardLinks(Component):
     def shards_subscribed_to(self, channel: bytes) -> list[int]:
         return [int(peer.partition("/")[0]) for peer in self._counts.subscribed_to(CHANNEL, channel)]
 
+    def note_dropped(self, shard: int, channel: bytes) -> None:
+        """Have the nodes of a shard disconnect the subscribers who should have received a message."""
+        for peer in self._counts.subscribed_to(CHANNEL, channel):
+            if peer.startswith(f"{shard}/"):
+                self._counts.note_dropped(peer, CHANNEL, channel)
+
     def can_send(self, peer: str, _mark: bytes) -> bool:
         return peer not in self._failed
 

@@ -394,3 +394,25 @@ def test_a_silent_peer_is_awaited_again_only_once_it_has_answered():
     net.settle()
     ask()
     assert len(received) == 2
+
+
+@pytest.mark.parametrize("publishes_again", [False, True])
+@pytest.mark.parametrize("is_link_full", [False, True])
+def test_a_subscriber_is_disconnected_instead_of_missing_a_message(is_link_full, publishes_again):
+    net, closed = Net("a", "b"), []
+    publisher, listeners = net.nodes["a"].pubsub, []
+    for kind, name in [(CHANNEL, b"c"), (PATTERN, b"c*"), (CHANNEL, b"other"), (SHARD, b"c")]:
+        listeners.append(listener := net.nodes["b"].connect())
+        listener.listen(kind, name)
+        listener.client.close = lambda name=name: closed.append(name)
+    net.settle()
+    net.full, unsent = is_link_full, {"b": 0 if is_link_full else 1001}
+    publisher.limit_memory(1000, unsent.get)
+    publisher.publish(CHANNEL, b"c", b"dropped")
+    net.settle()
+    net.full, unsent["b"] = False, 0
+    if publishes_again:
+        publisher.publish(CHANNEL, b"c", b"after the gap")
+    net.settle(ACK_TIMEOUT_S)
+    assert closed == [b"c", b"c*"]
+    assert not any(listener.received for listener in listeners)

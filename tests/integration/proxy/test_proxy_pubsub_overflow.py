@@ -1,0 +1,15 @@
+"""A subscriber learns of the messages that were dropped on the way to its shard."""
+
+from __future__ import annotations
+
+import pytest
+
+
+def test_an_overflow_between_shards_disconnects_the_subscriber(make_sharded):
+    cluster = make_sharded(2, proxy=True, fsync="no")
+    burst = "for _ = 1, 9 do redis.call('PUBLISH', 'noise', string.rep('x', 2^20)) end redis.call('PUBLISH', 'c', 'm')"
+    with cluster.connect_proxy() as subscriber, cluster.connect_proxy() as publisher:
+        subscriber.request("SUBSCRIBE", "c")
+        publisher.request("EVAL", burst, 1, cluster.key_in(1))
+        with pytest.raises(ConnectionError):
+            subscriber.read()
