@@ -34,6 +34,7 @@ from raftkv.store.slots import SLOTS
 from raftkv.versions import LATEST, V9, V10
 
 _DIFF_WORK_MAX: Final = WORK_MAX // 5
+_STEPS_PER_WORK: Final = 1000
 _OWN_SLOTS: Final = b"SHARD"
 """Follows the options of BRANCH.DIFF if the caller asks every shard."""
 _branch_command = partial(command, group="branches", since="raftkv 0.1.0", version=V9)
@@ -136,6 +137,7 @@ def diff(ctx: Context, argv: Argv) -> Reply:
         if len(found) >= options.keys_max or work >= _DIFF_WORK_MAX:
             cursor = slot
             break
+        ctx.expect(_STEPS_PER_WORK * sum([sides.work(key) for key, _ in rows]))  # a hash tag can fill one slot
         for key, kept in rows:
             is_match = matches(key)
             work += sides.work(key) if is_match else 1

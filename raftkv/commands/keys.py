@@ -443,6 +443,12 @@ def clear(ctx: Context, argv: Argv) -> Reply:
     return flushdb(ctx, argv)
 
 
+@versioned
+def _check_keeps_database(ctx: Context) -> None:
+    if ctx.in_script and any(extension.flush_veto(ctx.db_index) for extension in extensions_of(ctx.keyspace)):
+        raise LimitError("FLUSHALL would drop the branch in which this script runs; send it outside the script")
+
+
 @command(
     "FLUSHALL",
     flags="write dangerous",
@@ -454,6 +460,7 @@ def clear(ctx: Context, argv: Argv) -> Reply:
 )
 def flushall(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
+    _check_keeps_database(ctx)
     for extension in extensions_of(ctx.keyspace):
         extension.flush_all()
     for database in ctx.keyspace.databases:

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.branches import commands
 from raftkv.branches.table import Branch
-from raftkv.commands import cluster_wide
+from raftkv.commands import cluster_wide, keys
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import LimitError
 from raftkv.legacy import amends, replaces
@@ -42,3 +42,8 @@ def _never(_command: object, _version: int) -> bool:
 @replaces(commands._diff_options)
 def _all_words(argv: Argv, _version: int) -> Argv:
     return argv[2:]
+
+
+@replaces(keys._check_keeps_database)
+def _allow(_ctx: Context) -> None:
+    """A script could drop its own branch, and then wrote to the freed database."""

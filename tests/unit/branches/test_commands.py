@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.branches import merge
+from raftkv.branches.commands import diff as diff_command
 from raftkv.branches.table import Branches
-from raftkv.commands.registry import lookup
+from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN, WATCH, WatchedKey
 from raftkv.machine.blocked_clients import block_group
@@ -18,7 +19,7 @@ from raftkv.machine.rdb_export import export_rdb
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.store.extensions import sharding_veto
 from raftkv.store.slots import OWNED, SLOTS
-from raftkv.versions import V8, V9
+from raftkv.versions import V8, V9, V10
 from tests.unit.cold_values import LINES, spill
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import Node, error_of
@@ -372,3 +373,19 @@ def test_scripts_can_only_list_branches():
     assert len(node.write(in_script("BRANCH.LIST"))) == 1
     for command in (CREATE, DIFF, MERGE, DROP):
         assert "not allowed from script" in error_of(node.write(in_script(command)))
+
+
+def test_a_script_cannot_flush_its_own_branch_away():
+    node, script = Node("SET k 1", "BRANCH.CREATE b"), ["EVAL", "redis.pcall('FLUSHALL') redis.call('SET', 'x', 1)", 0]
+    assert "outside the script" in str(node.write(script, database=15))
+    assert node.read("KEYS *", database=15) == [b"k"]
+    assert node.write(script, database=15, version=V10) is None
+    assert node.read("KEYS *", database=15) == [b"x"]
+
+
+def test_the_diff_of_a_large_slot_may_leave_the_process():
+    node, announced = Node("BRANCH.CREATE b"), []
+    node.apply(*(f"SET {{tag}}{n} v" for n in range(5000)), database=15)
+    context = Context(node.machine.keyspace, give_way=lambda _context, steps: announced.append(steps))
+    assert len(diff_command(context, [b"BRANCH.DIFF", b"b"])[1]) == 5000
+    assert announced
