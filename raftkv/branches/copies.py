@@ -95,6 +95,8 @@ class CopyMeter:
                 self.before_writes(ctx, number, command.keys_of(argv))
             if ctx.db_index in self._charged:
                 keys = command.keys_of(argv)
+                if keys and "denyoom" in command.flags:
+                    self._check_growth(ctx, ctx.db)
                 size = self.before_writes(ctx, ctx.db_index, keys, _kept_keys(ctx.db, command, argv, keys))
                 large = keys[0] if size >= _LARGE_BYTES and len(keys) == 1 else None
         reply = run(ctx, argv)
@@ -111,6 +113,7 @@ class CopyMeter:
         shared, slots = self._shared(number, [*keys, *kept])
         if not (shared or slots) or (memory := ctx.memory or new_budget(ctx)) is None:
             return 0
+        self._check_growth(ctx, database)
         copied = [key for key in shared if key in kept]
         tables = _table_bytes(database, slots)
         size = tables + sum([ROW_BYTES + len(key) for key in shared])
@@ -133,6 +136,15 @@ class CopyMeter:
         if pageable:
             self._use_reserve(number, pageable)
         return size
+
+    def _check_growth(self, ctx: Context, database: Database) -> None:
+        limits = self._keyspace.job_limits
+        if limits is not None and limits.are_branches_full and not (database.evictable or ctx.is_undo):
+            raise LimitError(
+                "a branch's keys cannot be evicted, and the rest of maxmemory is reserved for the cache, so nothing was "
+                "changed. Drop a branch or raise maxmemory",
+                code="OOM",
+            )
 
     def _use_reserve(self, number: int, keys: list[bytes]) -> None:
         keyspace, database = self._keyspace, self._keyspace.databases[number]

@@ -48,6 +48,12 @@ def create_branch(ctx: Context, name: bytes, number: int | None, proposal: Propo
         raise CommandError(
             f"{branches.by_name[name].header} already exists; choose another name, or remove it with BRANCH.DROP"
         )
+    if keyspace.job_limits is not None and ctx.db_index in keyspace.job_limits.unbranchable:
+        raise LimitError(
+            "keys that a branch shares cannot be evicted, and this one would leave less than a quarter of maxmemory for "
+            "writes, so it was not created. Raise maxmemory, delete keys or drop another branch",
+            code="OOM",
+        )
     choose, reads = partial(_choose, ctx, number, proposal), ctx.unlocked_reads
     number = choose() if reads is None else int(reads.read(b"BRANCH.CREATE", choose))  # no lock stops a SELECT
     if indexes and ctx.db.collections is not None:

@@ -35,6 +35,10 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     """The RAM can hold what parents copy for the branches up to this entry (:mod:`raftkv.branches.copies`)."""
     has_untiered_member: bool = False
     """Whether the leader tiers, and another member holds all values in memory."""
+    unbranchable: tuple[int, ...] = ()
+    """The databases that would leave a cache too little to evict if a new branch shared their keys."""
+    are_branches_full: bool = False
+    """Whether writes in branches would do so (:mod:`raftkv.server.memory.branch_room`)."""
 
     @property
     def fields(self) -> tuple[object, ...]:

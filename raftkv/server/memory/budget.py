@@ -29,6 +29,7 @@ from raftkv.fast import FORM
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group, jobs_group, reclaim_group
+from raftkv.server.memory.branch_room import branch_limits
 from raftkv.server.memory.eviction import DrawKeys, EvictionSelector
 from raftkv.server.memory.eviction_function import EvictionFunction
 from raftkv.server.memory.limits import BASE_BYTES, effective_settings, tier_limit
@@ -86,6 +87,8 @@ REBUILD_SHARE: Final = 4
 """An index that has fitted before may exceed the limit by this fraction, so that a full node can rebuild it."""
 SEARCH_PAUSE_MS: Final = 1000
 """The pause after a search that found only protected keys, or keys shared with a branch. It is slow, and would fail again."""
+LAST_SEARCH_FACTOR: Final = 16
+"""A search among shared keys goes on this many times as long if writes would be refused after it."""
 MEASURE_INTERVAL_MS: Final = 10
 GROWTH_FACTOR_MAX: Final = 256
 """Far from the limit, entries are proposed without measuring for up to MEASURE_INTERVAL_MS, as long as no directive
@@ -490,6 +493,10 @@ class MemoryBudget:
                 branch_index=self._reserved_branch_index(logged),
                 has_untiered_member=self._has_untiered_peer,
             )
+            if self.evicts and self.limit:
+                free = self.limit - self.used + self._reclaimable + self._above_share(eventual=True)
+                unbranchable, are_full = branch_limits(self.limit, free, self.usages, self.victims())
+                limits = replace(limits, unbranchable=unbranchable, are_branches_full=are_full)
         if (
             logged is not None
             and replace(logged, pending_bytes_max=limits.pending_bytes_max) == limits
@@ -605,6 +612,7 @@ class MemoryBudget:
         if not (wanted or memory.full or self.peer_is_full):
             return [], None
         victims = self.victims()
+        victims.shared_pool_max *= 1 if memory.full else LAST_SEARCH_FACTOR
         groups = []
         if wanted:
             target = max(wanted, self.min_eviction_bytes)

@@ -6,7 +6,7 @@ Redis gets the same effect by evicting one key at a time and keeping the next be
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby, islice
 from operator import itemgetter
 from random import Random
@@ -28,6 +28,8 @@ POOL: Final = 8
 """Samples are drawn for at least this many victims. With fewer, hot keys would be evicted too often."""
 SHARED_POOL_MAX: Final = 512
 """Evicting a value that a branch shares frees nothing. The search for other victims ends at a pool of this size."""
+SHARED_SAMPLES: Final = 128
+"""The number of keys from which the part of a database that no branch shares is estimated."""
 PROTECTED_MAX: Final = 8192
 PROTECTED_PER_VICTIM: Final = 16
 """A search blocks the node, so it ends after PROTECTED_MAX protected keys, plus this many for each victim found."""
@@ -61,6 +63,7 @@ class EvictionSelector:
         self._samples = 1 if self._order == "random" else min(samples, SAMPLES_MAX)
         if function is not None:  # a sample costs it far more than it costs a built-in policy
             self._samples = (self._samples + 1) // 2
+        self.shared_pool_max = SHARED_POOL_MAX
         self._rng = rng
         self._draw_keys = draw_keys
         self._function = function
@@ -76,6 +79,16 @@ class EvictionSelector:
         if not database.evictable:
             return 0
         return database.expires_count if self.expiring else database.size
+
+    def evictable_bytes(self) -> Iterator[tuple[int, int]]:
+        """Yield each database that has candidates, with an estimate of what evicting them all would free."""
+        for number, usage in self._usages.items():
+            database, size = usage.database, usage.used // usage.database.size
+            if database.family and (rows := self._sample(usage, SHARED_SAMPLES, SHARED_SAMPLES)):
+                size = sum([row[1] + self._key_bytes[number] for row in rows if not database.is_shared(row[2])]) // len(
+                    rows
+                )
+            yield number, min(size * self._candidates(usage), usage.used)
 
     def choose(self, wanted: int, most: int | None = None) -> None:
         """Select keys to evict until they add up to ``wanted`` bytes (counted in :attr:`freed`).
@@ -109,7 +122,7 @@ class EvictionSelector:
             share = max(count, least) * self._samples / candidates
             found = {number: rows for number in self._usages if (rows := self._draw(number, share, count))}
             if not found:
-                if share >= 1 or (least > SHARED_POOL_MAX and any(usage.database.family for usage in usages)):
+                if share >= 1 or (least > self.shared_pool_max and any(usage.database.family for usage in usages)):
                     return
                 least = 4 * max(count, least)
             for number, rows in self._first(found, count):

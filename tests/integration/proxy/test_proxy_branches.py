@@ -122,3 +122,15 @@ def test_no_write_outlives_the_drop_of_its_branch(db, sharded, proxy, keys):
             assert "was dropped" in writer.result()
     proxy.request("SELECT", number)
     assert [proxy.request("GET", key) for key in keys] == [None, None]
+
+
+def test_one_full_cache_stops_a_branch_on_all_shards(make_sharded):
+    cluster = make_sharded(2, proxy=True, fsync="no", maxmemory="4mb", maxmemory_policy="allkeys-lru")
+    with cluster.connect_proxy() as client:
+        tag = cluster.key_in(1)
+        for _ in range(2):
+            for number in range(100):
+                client.request("SET", f"{{{tag}}}{number}", "v" * 50_000)
+            assert "Raise maxmemory" in str(client.call("BRANCH.CREATE", "b"))
+        client.request("FLUSHDB")
+        assert client.request("BRANCH.CREATE", "b") == 15

@@ -301,7 +301,8 @@ def test_a_directive_is_ignored_when_the_settings_have_changed_meanwhile():
 def test_an_eviction_in_flight_is_repeated_only_if_it_fails():
     node = Node(maxmemory="10kb", maxmemory_policy="allkeys-random")
     node.lead(sets("key", 100))
-    _, failed = node.budget.directives(node.now, 0)
+    groups, failed = node.budget.directives(node.now, 0)
+    node.apply(*(group for group in groups if b"JOBS" in group.data))  # the cache has become too full for a branch
     assert node.budget.directives(node.now, 0) is None
     failed()
     assert node.budget.directives(node.now, 0) is not None
