@@ -4,7 +4,7 @@ The commands that a script calls are known only when it runs, which happens on e
 therefore wraps the script in RAFT.AS together with the user's current rules, so that the log entry holds everything the
 check needs. HOOK.ADD is wrapped in the same way, and keeps the rules for the hook. From cluster version
 10 it is wrapped for unrestricted users too, so that missing rules are an error. The caller's name also
-says whether a script came through the proxy, and whether it is to report its reads.
+says whether a script came through the proxy, and whether it is to report its reads. For HOOK.ADD, it names the user.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ _VIA_PROXY: Final = b"proxy "
 """The prefix of the caller of a script that came through the proxy."""
 _WANTS_READS: Final = b" reads"
 """The suffix of the caller of a script whose reply is to include the keys that it reads."""
+_USER: Final = b"user:"
+"""The prefix of the caller of HOOK.ADD, before the name of its user."""
 _CANNOT: Final = {
     "command": "run this command or subcommand",
     "key": "access at least one of the keys mentioned in the command arguments",
@@ -70,6 +72,22 @@ def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
 @versioned
 def _with_all_rules(argv: Argv, _version: int) -> Argv:
     return [AS, ALL_RULES, b"", *argv]
+
+
+@versioned
+def with_creator(argv: Argv, user: str, _version: int = LATEST) -> Argv:
+    """Record the user in HOOK.ADD, wrapped or not. Return any other command unchanged."""
+    inner = unwrap_script(argv)
+    if inner[0].upper() != HOOK_ADD or len(inner) < 3:
+        return argv
+    return [AS, ALL_RULES if inner is argv else argv[1], _USER + user.encode(), *inner]
+
+
+@versioned
+def creator_of(ctx: Context) -> str:
+    """Return the user that :func:`with_creator` has recorded, or an empty string."""
+    name = ctx.caller.name if isinstance(ctx.caller, RestrictedCaller) else b""
+    return name.removeprefix(_USER).decode(errors="replace") if name.startswith(_USER) else ""
 
 
 def mark_proxied(argv: Argv) -> Argv:

@@ -8,7 +8,9 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final
 
-from raftkv.access.scripts import ALL_RULES, no_rights_error
+from msgspec.structs import replace
+
+from raftkv.access.scripts import ALL_RULES, creator_of, no_rights_error
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import TABLE, Argv, Context, command
@@ -81,7 +83,8 @@ def _creator_rules(ctx: Context) -> bytes | None:
     syntax="name pattern <BEFORE | CHECK | AFTER> function [REPLACE] [ON command [command ...]]",
     complexity="O(N) for N hooks",
     summary="Bind a library function to the keys that match a pattern, to transform writes (BEFORE), validate their "
-    "results (CHECK) or react to them (AFTER). It runs with the caller's current permissions.",
+    "results (CHECK) or react to them (AFTER). It runs with the caller's permissions, and refuses writes once it needs "
+    "one that was revoked.",
     key_prefixes=lambda argv: pattern_access(argv[2]) + _ANY_PATTERN * _replaces(argv),
     events=no_events,
     growth=Growth.PROPORTIONAL,
@@ -96,9 +99,9 @@ def hook_add(ctx: Context, argv: Argv) -> Reply:
     commands = _parse_commands(ctx, argv[5 + _replaces(argv) :], phase)
     function = _find_function(ctx, function_name, phase)
     hook = Hook(LUA, name, pattern, phase, function.program.digest, function.library, commands, _creator_rules(ctx))
-    if old is not None and old != hook and not _replaces(argv):
+    if old is not None and replace(old, user="") != hook and not _replaces(argv):
         raise CommandError(f"the {old} already exists with another definition; add REPLACE to change it")
-    put_hook(ctx, hook)
+    put_hook(ctx, replace(hook, user=creator_of(ctx)))
     return OK
 
 
@@ -146,6 +149,7 @@ def hook_list(ctx: Context, _argv: Argv) -> Reply:
             b"commands": [name.encode() for name in hook.commands],
             b"rights": hook.rules,
             b"failures": table.failures.counts[ctx.db_index, LUA, hook.name],
+            **({b"user": hook.user.encode()} if hook.user else {}),
         }
         for hook in list_hooks(ctx, LUA)
     ]

@@ -42,7 +42,7 @@ from raftkv.hooks.outcomes import KEYSPACE_STEPS, Outcome, outcome_of
 from raftkv.hooks.streams import Arrivals, stream_at
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
-from raftkv.store.library import Library
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.stream import Stream
 from raftkv.work import COMMAND_HOOKS, HOOK_CALL, HOOK_LOOP, WorkBudget
 
@@ -112,8 +112,8 @@ def _truncate(reactions: deque[_Reaction] | list[_Reaction], length: int) -> Non
 class HookGate:
     """Implements :class:`raftkv.commands.write_gate.WriteGate`. Between commands, it holds only caches."""
 
-    def __init__(self, library: Library, failures: FailureLog) -> None:
-        self._lua = LuaCalls(library)
+    def __init__(self, keyspace: Keyspace, failures: FailureLog) -> None:
+        self._lua = LuaCalls(keyspace)
         self._failures = failures
         self._before = self._checks = self._after = HookIndex()
         self._has_stream_hooks = False

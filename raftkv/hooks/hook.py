@@ -38,6 +38,8 @@ class Hook(Struct, frozen=True, array_like=True, dict=True, weakref=True):
     """The commands for which the hook runs, or none for all."""
     rules: bytes | None = None
     """The ACL rules that its creator had, or None for an unrestricted user."""
+    user: str = ""
+    """The name of its creator, from cluster version 11."""
 
     def __str__(self) -> str:
         return f"{self.kind} '{printable_arg(self.name)}'"

@@ -7,21 +7,21 @@ so the nesting ends there.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from raftkv.access.scripts import RestrictedCaller
 from raftkv.commands.registry import Argv, Caller, Command, CommandRunner, Context, lookup
 from raftkv.commands.scripts.runtime import ScriptRuntime
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.hooks.arguments import rewritten, visible_to
 from raftkv.hooks.hook import Hook, RejectedError
+from raftkv.hooks.revocation import changed_user
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.scripting import Engine, Program, parse_library_shebang
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.library import Library
 from raftkv.versions import V9, V10
 from raftkv.work import HOOK_CALL, WorkBudget
 
@@ -84,10 +84,10 @@ def _reason(error: CommandError) -> str:
 
 
 class LuaCalls:
-    """Runs the functions of one library store in each of the three phases. It holds no replicated state."""
+    """Runs the functions of one keyspace in each of the three phases. It holds no replicated state."""
 
-    def __init__(self, library: Library) -> None:
-        self._library = library
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
         self._runtimes: dict[tuple[int, bool], ScriptRuntime] = {}
         self._programs: dict[tuple[bytes, bytes], Program] = {}
         self._chosen: dict[tuple[bytes, int, bool], ScriptRuntime] = {}
@@ -170,10 +170,29 @@ class LuaCalls:
         if hook.rules is not None:
             budget.spend(_RIGHTS_STEPS * len(args))
         shown = visible_to(hook, key, command, args)
-        return self._call(ctx, hook, key, shown, budget, reads=reads), shown
+        keys = command.keys_of(args) if shown is args else sorted({*command.keys_of(args)}.intersection(shown))
+        return self._call(ctx, hook, key, shown, budget, keys, reads=reads), shown
 
-    def _call(self, ctx: Context, hook: Hook, key: bytes, args: Argv, budget: WorkBudget, *, reads: bool) -> Reply:
-        """Return the function's result or error. Raises CommandError if ``budget`` does not allow the call."""
+    def _call(
+        self,
+        ctx: Context,
+        hook: Hook,
+        key: bytes,
+        args: Argv,
+        budget: WorkBudget,
+        keys: Sequence[bytes] = (),
+        *,
+        reads: bool,
+    ) -> Reply:
+        """Return the function's result or error. ``keys`` are those in ``args``, and ``ctx.caller`` may be narrowed.
+
+        Raises CommandError if ``budget`` does not allow the call.
+        """
+        try:
+            user = changed_user(self._keyspace, ctx, hook, keys)
+        except LimitError as error:
+            return error
+        ctx.caller = user or ctx.caller
         budget.spend(_START_STEPS + _ARG_STEPS * len(args) + sum(map(len, args)) // _BYTES_PER_STEP)
         program = self._program(hook)
         if (runtime := self._chosen.get(choice := (program.code, ctx.version, reads))) is None:
@@ -184,7 +203,7 @@ class LuaCalls:
         budget.charge(steps)
         if steps > HOOK_CALL.units and isinstance(result, CommandError):
             return HOOK_CALL.error(ctx.version)
-        return result
+        return result if user is None or user.refusal is None else user.refusal
 
     @versioned
     def _choose(self, program: Program, version: int, reads: bool) -> ScriptRuntime:
@@ -203,7 +222,7 @@ class LuaCalls:
 
     def _program(self, hook: Hook) -> Program:
         """Return the function's code. Building the index of FCALL could enter the interpreter of a running script."""
-        code = None if hook.library is None else self._library.functions.get(hook.library)
+        code = None if hook.library is None else self._keyspace.library.functions.get(hook.library)
         if code is None:
             raise CommandError(f"the library of {hook} is missing; remove the hook with HOOK.DEL")
         program = self._programs.get((code, hook.source))

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple
 from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.glob import literal_prefix
@@ -51,7 +52,7 @@ class HookTable(Extension):
         self.hooks: dict[HookId, Hook] = {}
         """In the order in which they run. Change this only by replacing it with :meth:`set_hooks`."""
         self.failures = FailureLog()
-        self.gate = HookGate(keyspace.library, self.failures)
+        self.gate = HookGate(keyspace, self.failures)
         self._packed = b""
         self.definitions_checksum = 0
 
@@ -59,7 +60,8 @@ class HookTable(Extension):
         """Replace all hooks, with effect from the next command. Raises CommandError if they are too large."""
         ordered = {hook_id: hooks[hook_id] for hook_id in sorted(hooks)}
         rows = [(hook_id[0], hook) for hook_id, hook in ordered.items()]
-        packed = encode_msgpack(rows)
+        # A hook without a user keeps the form, and so the checksum, of cluster version 10.
+        packed = encode_msgpack([(database, hook if hook.user else astuple(hook)[:-1]) for database, hook in rows])
         if len(packed) > TABLE_BYTES_MAX:
             if not self.hooks:
                 self.detach()

@@ -471,7 +471,7 @@ class Catalog:
             self._host.plugins.adopt(order.plugins if isinstance(order, TablesCopy) else {})
         self._state.changes = order.revision
         if order.users is not None:
-            self._host.users.replace(order.users)
+            self._host.users.replace(keyspace, order.users)
 
     # ------------------------------------------------------------ snapshots
     @property

@@ -96,20 +96,20 @@ class Users:
         if (added := sum([_size(name, user) - _size(name, old.get(name)) for name, user in changes.items()])) > 0:
             shares = 2 if added <= _EDIT_BYTES and changes.keys() <= old.keys() else 1
             check_definitions(context, "users", lambda: sum(starmap(_size, users.items())) // shares)
-        self._install(UserTable(self.table.revision + 1, users))
+        self._install(context.keyspace, UserTable(self.table.revision + 1, users))
         return context.index
 
-    def replace(self, users: dict[str, User]) -> None:
+    def replace(self, keyspace: Keyspace, users: dict[str, User]) -> None:
         """Replace all users by those of shard 0. The revision keeps counting this shard's own changes."""
-        self._install(UserTable(self.table.revision + 1, users))
+        self._install(keyspace, UserTable(self.table.revision + 1, users))
 
     def packed(self) -> bytes:
         return pack(self.table)
 
-    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
-        self._install(unpack(packed))
+    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
+        self._install(keyspace, unpack(packed))
 
-    def _install(self, table: UserTable) -> None:
-        self.table = table
+    def _install(self, keyspace: Keyspace, table: UserTable) -> None:
+        self.table, keyspace.users = table, table.users
         self.checksum = xxh3_64_intdigest(pack(table)) if table.revision else 0
         self.on_change()

@@ -46,6 +46,7 @@ class Keyspace(KeyspaceContext):
         "on_grown",
         "rebalancing",
         "use",
+        "users",
         "write_gate",
     )
 
@@ -58,6 +59,8 @@ class Keyspace(KeyspaceContext):
         """That of the state machine, for callbacks and reads, which have no log entry to take it from."""
         self.use = DatabaseUse(self.databases, self.on_rollback)
         self.library = Library()
+        self.users: Mapping[str, Any] = {}
+        """The ACL users (:mod:`raftkv.machine.users`), whose rights limit their hooks."""
         self.extensions: dict[bytes, Any] = {}
         """The extensions in use, by name (:mod:`raftkv.store.extensions`)."""
         self.job_limits: JobLimits | None = None

@@ -726,16 +726,16 @@ def machine_with_relatives() -> StateMachine:
     return machine
 
 
-def hooked_machine() -> StateMachine:
+def hooked_machine(version: int = V9, caller: bytes = b"0123:7") -> StateMachine:
     """Return a state with a hook of a restricted user, a schema, and a failure."""
     machine = StateMachine()
     commands = [
         [b"FUNCTION", b"LOAD", b"#!lua name=lib\nredis.register_function('f', function() redis.call('DEL', 'x') end)"],
-        [b"RAFT.AS", b"~s* +@all", b"0123:7", *b"HOOK.ADD count s* AFTER f ON XADD SET".split()],
+        [b"RAFT.AS", b"~s* +@all", caller, *b"HOOK.ADD count s* AFTER f ON XADD SET".split()],
         [b"SCHEMA.SET", b"numbers", b"n:*", b'{"type":"integer"}'],
         b"XADD s 1-1 f v".split(),
     ]
-    machine.apply(10, header(STAMP_MS, V9) + encode_group(plain_group(*commands)))
+    machine.apply(10, header(STAMP_MS, version) + encode_group(plain_group(*commands)))
     return machine
 
 
@@ -1024,7 +1024,8 @@ def _hooks(machine: StateMachine) -> Any:
     table = HookTable.find(machine.keyspace)
     if table is None:
         return None
-    return [*map(repr, (*table.hooks.items(), *table.failures.latest, *table.failures.counts.items()))]
+    rows = *table.hooks.items(), *table.failures.latest, *table.failures.counts.items()
+    return [repr(row).replace(", user=''", "") for row in rows]
 
 
 def _shard_state(machine: StateMachine) -> Any:
@@ -1352,6 +1353,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V11}", write_settings_orders
     yield f"catalog-{V11}-run", write_session_runs
     yield f"catalog-{V11}-plugins", write_plugin_orders
+    yield f"catalog-{V11}-hooks", lambda path: write_extended_copy(path, hooked_machine(V11, b"user:default"))
     yield f"orders-{V11}-branches", write_branch_orders
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())

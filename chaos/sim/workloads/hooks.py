@@ -13,7 +13,8 @@ from typing import Final
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.workloads.numbered import CounterWorkload, commands_of
-from raftkv.access.scripts import as_unrestricted
+from raftkv.access.scripts import with_creator
+from raftkv.access.users import DEFAULT_NAME
 from raftkv.commands.registry import Argv
 
 LIMIT: Final = 4
@@ -48,7 +49,8 @@ class HookWorkload(CounterWorkload):
         if any(known.floor for known in self.known.values()):
             return commands
         load = [b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY.encode()]
-        return [*commands_of(UNBIND, key), load, *map(as_unrestricted, commands_of(BIND, key)), *commands]
+        bind = [with_creator(argv, DEFAULT_NAME) for argv in commands_of(BIND, key)]
+        return [*commands_of(UNBIND, key), load, *bind, *commands]
 
     def check(self, member: SimMember, key: bytes, number: int, /) -> None:
         found = [member.query(read, member.machine.stamp_ms) for read in commands_of(READ, key)]

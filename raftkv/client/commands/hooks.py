@@ -33,6 +33,8 @@ class Hook(Generic[T]):
     """The ACL rules with which it runs, or None if it is unrestricted."""
     failures: int
     """How many failures it has recorded in ``hook_errors()``, including those that are no longer kept."""
+    user: str | None = None
+    """The user who added it, and whose current rights limit it. None if it was added below cluster version 11."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,7 @@ def _hook(reply: Mapping[Any, Any]) -> Hook[Any]:
         commands=readable(hook["commands"]),
         rights=readable(hook["rights"]),
         failures=hook["failures"],
+        user=readable(hook.get("user")),
     )
 
 

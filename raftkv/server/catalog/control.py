@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftkv.access.scripts import unwrap_script
+from raftkv.access.scripts import unwrap_script, with_creator
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError
@@ -74,7 +74,7 @@ _CONFIRM: Final = Method[bool, None]("catalog.confirm", bool, None)
 
 @versioned
 def _has_settings(_version: int) -> bool:
-    """Return whether a shard of this cluster version can copy the settings of the keyspace, and plugins."""
+    """Return whether a shard of this cluster version can copy the settings of the keyspace, plugins and hooks' users."""
     return True
 
 
@@ -211,6 +211,10 @@ class CatalogControl:
             order = replace(order, as_version_9=True)
         if name == b"HISTORY.KEEP" and not await self._may_keep_history(self._replica.machine.cluster_version):
             raise CommandError("history needs cluster version 10 on every shard; upgrade or start their nodes")
+        if name == b"HOOK.ADD" and len(unwrap_script(order.argv)) < len(order.argv):
+            shards = (item for item in self._replica.state.directory.live_shards if item.state != "joining")
+            if not await self._can_copy(shards):  # an older shard would drop the user, and so have other hooks
+                order = replace(order, argv=with_creator(order.argv, ""))
         reply = await self._commit(order)
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
 

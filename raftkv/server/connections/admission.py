@@ -14,7 +14,14 @@ import hmac
 from typing import Final
 
 from raftkv.access.permissions import NEED_RIGHTS
-from raftkv.access.scripts import as_unrestricted, ask_for_reads, mark_proxied, script_wrapper, wrap_script
+from raftkv.access.scripts import (
+    as_unrestricted,
+    ask_for_reads,
+    mark_proxied,
+    script_wrapper,
+    with_creator,
+    wrap_script,
+)
 from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler, not_alone_error
 from raftkv.commands.registry import Argv, Command, unknown_command_message
@@ -104,6 +111,8 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
     A command that has waited since its admission calls this again, because the permissions may have changed.
     """
     resolved.authorized = _authorized(node, client, resolved.command, resolved.argv)
+    if resolved.command.name in {"HOOK.ADD", "RAFT.AS"}:
+        resolved.authorized = with_creator(resolved.authorized, client.user, node.machine.cluster_version)
     if client.strict_scripts and not client.eventual:
         resolved.authorized = mark_proxied(resolved.authorized)
     if resolved.reports_reads:

@@ -46,3 +46,25 @@ def test_hooks_see_a_read_of_a_group_once_although_it_waits(make_sharded, shards
             read = ["XREADGROUP", "GROUP", "workers", "one", "BLOCK", "10", "STREAMS", "jobs", ">"]
             assert [bool(client.request(*read)) for _ in range(2)] == [True, False]
         assert client.request("GET", "audit") == b"6"
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("channels", ["allchannels", "resetchannels"], ids=["unrestricted", "restricted"])
+def test_the_hook_of_a_deleted_user_refuses_writes_on_every_shard(make_sharded, shards, channels):
+    cluster = make_sharded(shards, proxy=True, fsync="no")
+    writes = [("SET", "a", 1), ("SET", "b", 1), ("MSET", "a", 1, "b", 1)]
+    with cluster.connect_proxy() as admin, cluster.connect_proxy() as ada:
+        admin.request(*library("audited", audit="redis.call('INCR', 'audit')"))
+        admin.request("ACL", "SETUSER", "ada", "on", ">secret", "~*", channels, "+@all")
+        ada.request("AUTH", "ada", "secret")
+        ada.request("HOOK.ADD", "audit", "?", "AFTER", "audit")
+        assert field(admin.request("HOOK.LIST"), b"user") == [b"ada"]
+        for change, cause in [("SETUSER ada -incr", "command 'incr'"), ("DELUSER ada", "'ada' was deleted")]:
+            admin.request("ACL", *change.split())
+            for write in writes:
+                assert cause in admin.call(*write)
+        assert admin.request("DBSIZE") == 0
+        admin.request("HOOK.ADD", "audit", "?", "AFTER", "audit", "REPLACE")
+        for write in writes:
+            admin.request(*write)
+        assert admin.request("GET", "audit") == b"4"

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.access.permissions import Rights
 from raftkv.access.rules import extend_selector
-from raftkv.access.scripts import wrap_script
+from raftkv.access.scripts import with_creator, wrap_script
 from raftkv.access.users import Selector
 from raftkv.commands.registry import lookup
 from raftkv.hooks.table import HOOKS_MAX
@@ -27,7 +27,7 @@ def rights(rules):
 
 
 def sent_by(rules, command):
-    return wrap_script(to_argv(command), rights(rules), b"node:1")
+    return with_creator(wrap_script(to_argv(command), rights(rules), b"node:1"), "default")
 
 
 def test_add_list_replace_and_delete():

@@ -35,7 +35,7 @@ def test_a_shard_follows_changes_across_restarts_and_ignores_late_copies(monkeyp
     monkeypatch.setattr(catalog, "SCRIPT_BYTES", 1)
     home, other = ShardMachine(0), ShardMachine(1)
     other.machine.keyspace.library.load(digest_of(b"return 0"), b"return 0")
-    other.machine.users.replace({"bootstrap": User()})
+    other.machine.users.replace(other.machine.keyspace, {"bootstrap": User()})
     base, sent = None, []
     for step in (
         lambda: None,
