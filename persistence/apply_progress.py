@@ -8,15 +8,19 @@ After a restart, the file answers three questions:
 
 The file is memory-mapped, because it is written twice per entry. The kernel keeps those writes when the process is
 killed. A promise is synced at once, but the per-entry writes are not, so after a power cut the other fields may be some
-seconds old.
+seconds old. The file ``apply-boot`` tells the two cases apart. It names the operating system's boot, and the index after
+which every entry applied during that boot is recorded. It means nothing in another boot, so it needs no sync either.
 
 Layout, little-endian: ``"RKVAPPLY" | u64 format``, then ten 64-bit fields in the order of the offsets below.
+``apply-boot`` is one line: ``1 <boot id> <inode of apply-progress> <index>``, where 1 is the format.
 """
 
 from __future__ import annotations
 
 import mmap
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -28,6 +32,7 @@ from persistence.files import OsFiles
 from raftkv.platform.files import sync_mapping
 
 FILE_NAME: Final = "apply-progress"
+BOOT_FILE_NAME: Final = "apply-boot"
 VERSION: Final = 1
 
 _HEADER: Final = Struct("<8sQ").pack(b"RKVAPPLY", VERSION)
@@ -49,7 +54,7 @@ class Promise(NamedTuple):
     that the failed attempt obeyed.
 
     A ``term`` of 0 marks an entry with a slow script. The replica may try it again, but promises to sync this file before
-    it reveals the result. ``aborts`` is then 1 if an earlier process may have applied the entry, and otherwise 0.
+    it reveals the result.
     """
 
     entry: int
@@ -63,11 +68,19 @@ class ApplyProgress:
     """Records how far a replica has got in applying log entries, so that after a crash the replica can tell which entry
     failed.
 
-    The record is stored in ``buffer``, and calling ``sync`` makes the buffer durable. If both arguments are omitted,
-    the record is kept only in memory.
+    The record is stored in ``buffer``, and calling ``sync`` makes the buffer durable. ``store_complete_after`` keeps
+    :attr:`complete_after` until the next power cut. Without arguments, the record is kept only in memory.
     """
 
-    def __init__(self, buffer: bytearray | mmap.mmap | None = None, sync: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self,
+        buffer: bytearray | mmap.mmap | None = None,
+        sync: Callable[[], object] = lambda: None,
+        store_complete_after: Callable[[int], object] | None = None,
+    ) -> None:
+        self._store_complete_after = store_complete_after
+        self.complete_after: int | None = None
+        """The last entry that an earlier process may have applied without a trace here, or None if that is unknown."""
         self._buffer = bytearray(EMPTY) if buffer is None else buffer
         self.sync = sync
         self._is_exiting = False
@@ -75,17 +88,42 @@ class ApplyProgress:
         """The highest entry that this replica has ever applied."""
 
     @classmethod
-    def open(cls, directory: str) -> Self:
+    def open(cls, directory: str, boot_id: bytes = b"") -> Self:
         """Map the file in ``directory``, recreating it empty if it is missing or invalid. Raises OSError."""
-        path = Path(directory) / FILE_NAME
+        path, boot_path = Path(directory) / FILE_NAME, Path(directory) / BOOT_FILE_NAME
+        boot_line = b""
+        if boot_path.exists():
+            # The line must be gone if this process keeps no record, or if the volume returns to the machine that it names.
+            boot_line = boot_path.read_bytes()
+            boot_path.unlink()
+            OsFiles().fsync_dir(directory)
         found = path.read_bytes() if path.exists() else b""
         if len(found) != len(EMPTY) or not found.startswith(_HEADER):
             write_file(directory, FILE_NAME, EMPTY, OsFiles())
+            boot_line = b""
         with path.open("r+b") as file:
             mapped = mmap.mmap(file.fileno(), len(EMPTY))
-        progress = cls(mapped, partial(sync_mapping, mapped, path))
+        prefix = b"1 %b %d " % (boot_id, path.stat().st_ino)  # a copy of the file may be out of date
+        progress = cls(
+            mapped, partial(sync_mapping, mapped, path), lambda index: boot_path.write_bytes(prefix + b"%d\n" % index)
+        )
+        if match := re.fullmatch(re.escape(prefix) + rb"(\d+)\n", boot_line):
+            progress.mark_complete_after(int(match[1]))
         _OPEN.add(progress)
         return progress
+
+    def mark_complete_after(self, index: int) -> None:
+        """Set :attr:`complete_after`, unless the record is only in memory, where it could not keep a promise."""
+        if self._store_complete_after is not None:
+            self.complete_after = index
+            with suppress(OSError):  # the next process then assumes a power cut
+                self._store_complete_after(index)
+
+    def may_omit(self, index: int) -> bool:
+        """Return whether entry ``index`` may have been applied even if it is above :attr:`finished`."""
+        if index == self.promise.entry:  # its end would have been synced
+            return False
+        return self.complete_after is None or index <= self.complete_after
 
     def start(self, index: int) -> None:
         """Record that entry ``index`` is about to be applied. Zero means that no entry is being applied."""

@@ -208,6 +208,8 @@ class Replica:
             self.transfer,
             self.state_repair,
             self.propose,
+            self.membership,
+            self.election.restart,
         )
 
     def _make_engine(self, journal: JournalAdapter, snapshot_file: str | None) -> None:

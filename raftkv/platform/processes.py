@@ -87,6 +87,17 @@ def confine(cpu_s: int, address_space_bytes: int) -> None:
         resource.setrlimit(kind, (limit, limit))
 
 
+def system_boot_id() -> bytes:
+    """Return an id that changes whenever the operating system starts. Without one, every call returns a new id."""
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
+    found = ctypes.create_string_buffer(64)
+    if hasattr(_LIBC, "sysctlbyname"):
+        size = ctypes.c_size_t(len(found))
+        _LIBC.sysctlbyname(b"kern.bootsessionuuid", found, ctypes.byref(size), None, ctypes.c_size_t(0))
+    return found.value or os.urandom(16).hex().encode()
+
+
 def thread_cpu_clock() -> Callable[[], float]:
     """Return a function that reports this thread's CPU time in seconds, on whichever thread it is called.
 

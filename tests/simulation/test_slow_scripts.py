@@ -110,6 +110,7 @@ def test_without_the_record_of_applied_entries_the_operator_decides():
         cluster(nodes=1) as group,
         mock.patch.object(ApplyProgress, "finish"),
         mock.patch.object(ApplyProgress, "start"),
+        mock.patch.object(group.leader().progress, "_complete_after", None),
     ):
         member = replay_slowly(group)
         assert paused(member)()

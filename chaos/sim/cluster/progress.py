@@ -15,12 +15,18 @@ class ProgressFile:
     def __init__(self) -> None:
         self._cached = bytearray(EMPTY)
         self._synced = EMPTY
+        self._complete_after: int | None = None
 
     def open(self) -> ApplyProgress:
-        return ApplyProgress(self._cached, self._sync)
+        progress = ApplyProgress(self._cached, self._sync, self._store_complete_after)
+        progress.complete_after = self._complete_after
+        return progress
+
+    def _store_complete_after(self, index: int) -> None:
+        self._complete_after = index
 
     def _sync(self) -> None:
         self._synced = bytes(self._cached)
 
     def power_cut(self) -> None:
-        self._cached = bytearray(self._synced)
+        self._cached, self._complete_after = bytearray(self._synced), None

@@ -53,7 +53,7 @@ def buggy_command() -> Iterator[None]:
         member, (_, key, when, how, limit, *victims) = SimMember.running, argv
         assert member is not None
         attempts[member.id, key] += 1
-        is_victim = member.id.encode() in victims
+        is_victim = _is_victim(member, victims)
         fails = is_victim and (not int(limit) or attempts[member.id, key] <= int(limit))
         for moment, suffix in zip(WHEN, (b":1", b":2", None), strict=True):
             if how == b"slow":
@@ -75,6 +75,10 @@ def buggy_command() -> Iterator[None]:
         SimMember.running = None  # otherwise this reference keeps the whole run in memory
 
 
+def _is_victim(member: SimMember, victims: Sequence[bytes]) -> bool:
+    return member.id.encode() in victims
+
+
 def _run_for(member: SimMember, seconds: int) -> None:
     """Call the member's watchdog as a script does. Raises ScriptInterruptedError."""
     scripts = member.replica.apply_recovery.scripts
@@ -91,7 +95,7 @@ def kill_script(member: SimMember) -> None:
 
 
 def _follow_runbook(world: SimCluster) -> None:
-    """From now on, abort a script that all members have given up on, if one has restarted and has no record of it."""
+    """From now on, abort an entry that all members have given up on, if one has lost its record in a power cut."""
     world.scheduler.after(OPERATOR_S, _follow_runbook, world)
     leader, members = world.leader(), [world.members[node_id] for node_id in world.ids]
     reasons = [member.replica.core.apply_paused if member.up else "" for member in members]
@@ -175,9 +179,8 @@ def bad_command(
     if rng.random() < 0.8:  # otherwise the third abort would quarantine the command for the rest of the run
         leader.propose(encode_group(clear_group()), lambda _result, _error: None)
     request.send(leader)
-    if request.how == "slow":
-        _follow_runbook(world)
-        if rng.random() < 0.5:
-            world.scheduler.after(rng.uniform(0.0, 3 * LISTEN_S), kill_script, world.members[rng.choice(world.ids)])
+    _follow_runbook(world)
+    if request.how == "slow" and rng.random() < 0.5:
+        world.scheduler.after(rng.uniform(0.0, 3 * LISTEN_S), kill_script, world.members[rng.choice(world.ids)])
     world.final_checks.append(lambda last_leader: request.check(last_leader if holder is None else holder()))
     return InjectedFault(f"{request.how} {request.when} the write on {', '.join(victims)}", tuple(victims))

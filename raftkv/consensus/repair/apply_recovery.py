@@ -4,7 +4,7 @@ A replica that gets an exception while applying an entry discards its half-chang
 replicating and voting, and sends an :class:`ApplyStatus` to the other members until one of two things happens:
 
 * Another replica has applied the entry. That result stands, and this replica is repaired from the other's snapshot.
-* Every voter reports the failure. The leader commits an *abort record*, a log entry that orders every replica to skip
+* Every member reports the failure. The leader commits an *abort record*, a log entry that orders every replica to skip
   the failing command. Each replica then rebuilds its state and applies the entry with an error in place of the failing
   command.
 
@@ -12,22 +12,17 @@ Before it reports a failure, a replica retries the entry once if the cause may b
 process) or if it does not know which command failed. The retry starts from a rebuilt state and runs one command at a
 time. A slow script is interrupted, retried and aborted in the same way (:mod:`raftkv.consensus.repair.slow_scripts`).
 
-An abort must never undo an acknowledged write. Two rules ensure that:
-
-* A replica's report of a failure is a durable promise not to try the entry again, even after a restart. Otherwise a
-  replica could apply the entry and acknowledge it while the leader acts on its earlier report.
-* A replica may fail while replaying an entry that it applied successfully before. Its report then says so, and the
-  leader leaves the decision to an operator. Releases before cluster version 4 kept no record of what they applied. An
-  operator therefore also decides on an entry of such a version that was in the log when the process started, and on
-  a slow script in such an entry of any version, unless an earlier process has marked it as unfinished.
+An abort must never undo an acknowledged write. So it is automatic only if every member that could have replied, voter or
+learner, knows that it has never applied the entry, and has durably promised not to try again. An operator decides if a
+member is absent, has been removed since the entry, has applied it before, or cannot tell. A member cannot tell if its
+record (:mod:`persistence.apply_progress`) may have a gap there. After a power cut, that gap ends only where the member
+caught up with a leader, because a follower applies entries before they are on its own disk.
 
 A replica also discards its state if the RAM cannot hold an incoming snapshot beside it, and rebuilds it if that transfer
 ends without a result.
 
-Caveats. If applying an older release's entry kills the process, the entry is aborted like a new one, because the older
-release may have died on that entry too. The leader does not wait for a learner that is unreachable, and an operator can
-abort without waiting for every voter. A replica that was not waited for may have applied the entry. That replica
-notices the conflict when it reaches the abort record, and is repaired from its peers.
+If an operator aborts an entry that an absent replica has applied, that replica notices the conflict when it reaches the
+abort record, and is repaired from its peers.
 """
 
 from __future__ import annotations
@@ -42,11 +37,13 @@ from persistence.errors import CorruptSnapshotError, SnapshotError
 from raftkv.consensus.core import Core
 from raftkv.consensus.journal import NOTHING_KEPT
 from raftkv.consensus.leadership import LeadershipTransfer
+from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.repair.aborts import ABORT, AbortRecord, Aborts
 from raftkv.consensus.repair.rebuild import Machine, rebuild
 from raftkv.consensus.repair.slow_scripts import SlowScripts
 from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.consensus.replication import Replication
+from raftkv.consensus.restart import RestartGuard
 from raftkv.consensus.snapshots.compaction import Retention
 from raftkv.consensus.snapshots.manager import Snapshots
 from raftkv.consensus.snapshots.receiver import Staged
@@ -82,6 +79,8 @@ class ApplyRecovery:
         transfer: LeadershipTransfer,
         repair: StateRepair,
         propose: Callable[[bytes, Applied], None],
+        membership: Membership,
+        restart: RestartGuard,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -91,6 +90,8 @@ class ApplyRecovery:
         self._transfer = transfer
         self._repair = repair
         self._propose = propose
+        self._membership = membership
+        self._restart = restart
         self.on_failure: Callable[[ApplyFailedError], None] = ignore
         """Called for each exception in apply."""
         self.on_event: Callable[[str, int], object] = ignore
@@ -122,13 +123,6 @@ class ApplyRecovery:
         self._promised = progress.promise
         self._last_index_at_start = core.log.last_index
         """The last log index at startup."""
-        self._first_tried = (self._interrupted, self._promised.entry)
-        """The indexes of entries that an earlier process started applying but never finished, so that no client can
-        have seen their results.
-        """
-        self._last_index_in_doubt = core.log.last_index
-        """The last entry that an earlier process may have had in its log."""
-        self._regains_entries = core.log.may_lack_entries
         self._applied_before = False
         """Whether the entry that this replica reports as failed may have been applied earlier and acknowledged to a
         client.
@@ -171,18 +165,10 @@ class ApplyRecovery:
         return result
 
     def _mark_slow(self, index: int) -> None:
-        """Durably record whether an entry with a slow script may have been applied before.
-
-        The other records cannot tell: a power loss can hide the end of a run in which the script was faster.
-        """
-        if index != self._promised.entry:
-            is_in_doubt = self._regains_entries or index <= self._last_index_in_doubt
-            self._promised = Promise(index, 0, int(is_in_doubt), 0, 0)
+        """Durably record that a slow script has never ended here, so that a power cut during it needs no operator."""
+        if index != self._promised.entry and not self._progress.may_omit(index):
+            self._promised = Promise(index, 0, 0, 0, 0)
             self._progress.make_promise(self._promised)
-
-    def _is_in_doubt(self, index: int) -> bool:
-        """Return whether :meth:`_mark_slow` has found that an earlier process may have applied an entry."""
-        return self._promised[:3] == (index, 0, 1)
 
     def _apply_stepwise(self, index: int, entry: bytes) -> object:
         aborted = self.aborts.positions(index)
@@ -271,23 +257,34 @@ class ApplyRecovery:
 
     def obstacle(self) -> str:
         """Return what keeps the cluster from aborting the interrupted script by itself, and the remedy, if anything."""
-        core, index = self._core, self.scripts.entry
-        if not self.has_interrupted_script or (self._failure is not None and not self._is_undecided()):
+        return self._obstacle(self.scripts.entry) if self.has_interrupted_script else ""
+
+    def _obstacle(self, index: int) -> str:
+        core = self._core
+        if self._failure is not None and not self._is_undecided():
             return ""
-        remedy = f"send RAFT.ABORT {index} to the leader if no client can have seen the script's effect"
-        if absent := [peer for peer in core.peers if not self.is_connected(peer)]:
-            return f"an abort waits for {', '.join(absent)}: start or reconnect every voter, or {remedy}"
+        remedy = f"send RAFT.ABORT {index} to the leader if no client can have seen the command's effect"
+        if absent := [peer for peer in core.other_members if not self.is_connected(peer)]:
+            return f"an abort waits for {', '.join(absent)}: start or reconnect every member, or {remedy}"
         unsure = [peer for peer, one in self._statuses.items() if one.failed_entry == index and one.applied_before]
-        if self._is_in_doubt(index):
+        if self._progress.may_omit(index) if self._failure is None else self._applied_before:
             unsure.append(core.node_id)
-        return f"{', '.join(unsure)} may have finished the script before a restart: {remedy}" if unsure else ""
+        if self._has_lost_member():
+            unsure.append("a member that was removed or lost its disk")
+        return f"{', '.join(unsure)} may have applied it: {remedy}" if unsure else ""
+
+    def _has_lost_member(self) -> bool:
+        """Return whether a member has been removed, or has replaced its disk, after the last applied entry."""
+        before, now = self._membership.for_snapshot, self._membership.latest
+        return before.removed != now.removed or not {*before.ids} <= {*now.ids}
+
+    def _explain_pause(self) -> None:
+        """Keep the reason for the pause up to date, because clients see it."""
+        if (self._failure is not None or self.has_interrupted_script) and not self._repair.active:
+            self._core.apply_paused = "; ".join(filter(None, (self._reason, self._obstacle(self.paused_at))))
 
     def _decide_on_script(self) -> None:
-        """Report the interrupted script as failed, if it must be aborted and its position is known. Keep the reason
-        for the pause up to date, because clients see it.
-        """
-        if not self._repair.active:
-            self._core.apply_paused = "; ".join(filter(None, (self._reason, self.obstacle())))
+        """Report the interrupted script as failed, if it must be aborted and its position is known."""
         if self._failure is not None:
             return
         index, scripts = self.paused_at, self.scripts
@@ -346,12 +343,11 @@ class ApplyRecovery:
         """
         if index <= self._progress.finished:
             return "this replica has applied it before"
-        if self._is_in_doubt(index):
-            return "an earlier process may have applied it"
-        if index <= self._last_index_at_start and index not in self._first_tried:
+        if index <= self._last_index_at_start:
             ((entry, _, _),) = self._core.log.entries(index, 1)
-            return self._unrecorded_apply(entry[1])
-        return ""
+            if reason := self._unrecorded_apply(entry[1]):
+                return reason
+        return "an earlier process may have applied it" if self._progress.may_omit(index) else ""
 
     @versioned
     def _unrecorded_apply(self, _version: int) -> str:
@@ -375,8 +371,8 @@ class ApplyRecovery:
     def tick(self) -> None:
         """Take the next step in recovering from a log entry that could not be applied."""
         core = self._core
-        if self._regains_entries:
-            self._regains_entries, self._last_index_in_doubt = core.log.may_lack_entries, core.log.last_index
+        if self._progress.complete_after is None and self._restart.has_caught_up:
+            self._progress.mark_complete_after(core.log.last_index)
         if self._garbage is not None and not self._garbage.release(RELEASE_UNITS):
             self._garbage = None
         if 0 < (self.paused_at or self._conflict_at) <= core.applied:
@@ -397,13 +393,14 @@ class ApplyRecovery:
             return
         if self.has_interrupted_script:
             self._decide_on_script()
+        self._explain_pause()
         is_committed = self.aborts.last_record(self.paused_at) <= core.committed
         if is_committed and not self._is_undecided():
             if self._restore() and (self._failure is not None or core.monotonic() >= self.scripts.retry_at):
                 self._resume()
             return
         may_abort = is_committed and not self._repair_if_possible() and core.is_leader
-        if may_abort and not self._holdouts() and not self._applied_before:
+        if may_abort and not (self._holdouts() or self._applied_before or self._has_lost_member()):
             self._abort(ignore)
         # Restore a valid state while paused: it can be backed up, and can repair a replica that failed at an earlier
         # entry.
@@ -451,12 +448,10 @@ class ApplyRecovery:
     def _holdouts(self) -> list[str]:
         """Return the members that keep the leader from automatically aborting a command that failed to apply.
 
-        Voters and reachable learners are considered. A member blocks the abort if it has not reported the same failure,
-        or if it may have applied the entry before.
+        A member blocks the abort if it has not reported the same failure, or if it may have applied the entry before.
         """
-        core, agreeing = self._core, self._agreeing()
-        asked = [peer for peer in core.learners if self._replication.is_alive(peer) and self.understands(peer)]
-        return [peer for peer in (*core.peers, *asked) if peer not in agreeing or agreeing[peer].applied_before]
+        agreeing = self._agreeing()
+        return [peer for peer in self._core.other_members if peer not in agreeing or agreeing[peer].applied_before]
 
     def _abort(self, done: Applied) -> None:
         # No replica has applied the entry, so it is safe to skip any of its commands. Replicas may fail at different
@@ -470,7 +465,7 @@ class ApplyRecovery:
         self._propose(AbortRecord(self.paused_at, position).encode(), done)
 
     def force_abort(self, index: int, done: Applied) -> None:
-        """On the leader, abort the failing command of entry ``index`` without waiting for every voter to report the
+        """On the leader, abort the failing command of entry ``index`` without waiting for every member to report the
         failure.
 
         Call ``done`` once the abort record is applied.

@@ -8,7 +8,7 @@ connections, and then it does one of two things:
 * Otherwise it applies the entry again, and allows the script more time. The attempts share the time limit, and the last
   one gets at least half of it.
 
-No clock decides what a script does. It is aborted by a record in the log, once every voter has promised not to run it
+No clock decides what a script does. It is aborted by a record in the log, once every member has promised not to run it
 again. If any replica finishes it first, that result stands. So members may differ in speed and in their settings.
 
 Rebuilding is expensive, so a script whose steps take their usual time is not interrupted before the time limit.

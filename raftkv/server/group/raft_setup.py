@@ -21,6 +21,7 @@ from raftkv.consensus.transport.connectors import Connector
 from raftkv.consensus.transport.links import NodeIdentity
 from raftkv.offline.repair import former_ancestry, known_members
 from raftkv.offline.restore import is_restored_id
+from raftkv.platform.processes import system_boot_id
 from raftkv.replicator import Report
 from raftkv.server.disk import EXIT_DISK, RecoveredDisk, exit_at_once
 from raftkv.server.telemetry import logs
@@ -136,7 +137,7 @@ def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:
     starting.
     """
     try:
-        return ApplyProgress.open(directory.path)
+        return ApplyProgress.open(directory.path, system_boot_id())
     except OSError as error:
-        report.warning("apply-progress cannot be written; a restart will forget failed applies", reason=error.strerror)
+        report.warning("apply-progress cannot be written; a failed apply will need RAFT.ABORT", reason=error.strerror)
         return ApplyProgress()

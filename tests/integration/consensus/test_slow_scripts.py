@@ -44,7 +44,7 @@ def wait_for_loop(cluster, place, line="looping"):
 
 
 def wait_for_mark(cluster, place):
-    """Wait until a member has recorded that the script is unfinished. An earlier crash needs an operator."""
+    """Wait until a member has recorded that the script is unfinished. An earlier power cut needs an operator."""
     path = cluster.members[place].data / FILE_NAME
     wait_until(lambda: ApplyProgress(bytearray(path.read_bytes())).promise.entry, "the script to be marked")
 

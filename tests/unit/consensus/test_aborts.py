@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from persistence.apply_progress import EMPTY, FILE_NAME, ApplyProgress, Promise
+from persistence.apply_progress import BOOT_FILE_NAME, EMPTY, FILE_NAME, ApplyProgress, Promise
 from raftkv.commands.registry import TABLE
 from raftkv.consensus.repair.aborts import AbortRecord, Aborts
 from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, AbortedError, ApplyFailedError, InvariantError, Position
@@ -130,6 +130,31 @@ def test_truncating_the_log_forgets_its_abort_records():
     assert (aborts.positions(3), aborts.last_record(3)) == ([Position(0, 0)], 5)
     aborts.truncate(0)
     assert not aborts.by_entry
+
+
+@pytest.mark.parametrize("event", ["kill", "reboot", "other machine", "lost", "copied", "torn"])
+def test_progress_is_complete_only_in_the_same_file_and_boot(tmp_path, event):
+    path, boot_path = tmp_path / FILE_NAME, tmp_path / BOOT_FILE_NAME
+    ApplyProgress.open(str(tmp_path), b"boot").mark_complete_after(12)
+    assert boot_path.read_bytes() == b"1 boot %d 12\n" % path.stat().st_ino
+    if event == "other machine":
+        ApplyProgress.open(str(tmp_path), b"other")
+    elif event == "lost":
+        path.unlink()
+    elif event == "copied":
+        (tmp_path / "copy").write_bytes(path.read_bytes())
+        (tmp_path / "copy").replace(path)
+    elif event == "torn":
+        boot_path.write_bytes(boot_path.read_bytes()[:-2])
+    for _ in range(2):
+        progress = ApplyProgress.open(str(tmp_path), b"next" if event == "reboot" else b"boot")
+        assert (progress.may_omit(12), progress.may_omit(13)) == (True, event != "kill")
+
+
+def test_progress_in_memory_is_never_complete():
+    progress = ApplyProgress()
+    progress.mark_complete_after(0)
+    assert progress.may_omit(1)
 
 
 def test_progress_survives_the_process_and_a_damaged_file_starts_empty(tmp_path):
