@@ -7,6 +7,7 @@
                     also the target cluster id while the directory moves to another cluster
     DIR/refused     the id of a member that knows this node with another disk; only in a directory that it refused
     DIR/diverged    the cluster id and disk id with which this node committed entries that its cluster has lost
+    DIR/copied      the cluster id, the disk id, and the index of a peer's snapshot that no digest has confirmed, or 0
     DIR/replaced-shard  the shard whose data this node lacks; only where other shards have reported that
     DIR/log/        see persistence.wal
     DIR/snapshots/  see persistence.snapshots
@@ -48,6 +49,7 @@ _NOT_DATA = (LOCK, ".DS_Store")
 _IDENTITY_PART = IDENTITY + ".part"
 REFUSED = "refused"
 DISPUTED = "disputed"
+COPIED = "copied"
 DIVERGED = "diverged"
 DAMAGED = "damaged-"
 REPORT_FILE = "report.json"
@@ -289,13 +291,26 @@ class DataDirectory:
     @property
     def dispute(self) -> str:
         """The last text given to :meth:`record_dispute`, unless a repair or a forced recovery followed. Raises OSError."""
-        path, owner = join(self.path, DISPUTED), self._owner()
+        return self._read_owned(DISPUTED)
+
+    def _read_owned(self, name: str) -> str:
+        path, owner = join(self.path, name), self._owner()
         content = read_file(path, self._files) if self._files.exists(path) else b""
         return content.removeprefix(owner).decode(errors="replace") if content.startswith(owner) else ""
 
     def record_dispute(self, text: str) -> None:
         """Durably record why the state must not be served, or an empty string once it may. Raises OSError."""
         write_file(self.path, DISPUTED, self._owner() + text.encode(), self._files)
+
+    @property
+    def copied_at(self) -> int:
+        """The last index given to :meth:`record_copy`, unless a repair or a forced recovery followed. Raises OSError."""
+        text = self._read_owned(COPIED) or "0"
+        return int(text) if text.isdecimal() else 1  # a damaged file may have recorded a copy
+
+    def record_copy(self, index: int) -> None:
+        """Durably record the index at which the state is copied from a peer, or 0 once it is confirmed. Raises OSError."""
+        write_file(self.path, COPIED, self._owner() + b"%d" % index, self._files)
 
     def _owner(self) -> bytes:
         return f"{self.identity.cluster_id} {self.disk_id}\n".encode()

@@ -14,6 +14,7 @@ from raftkv.consensus.transport.messages import DigestRequest
 from raftkv.machine.sessions import Session
 from tests.repetition import in_soak, scaled, soak_after
 from tests.simulation.repair_cluster import Cluster
+from tests.simulation.test_apply_failures import send
 
 RARELY = 1_000_000
 FIVE_NODE_PROFILES = ("storm",)
@@ -219,7 +220,8 @@ def behind_the_log(make):
     return group, absent
 
 
-def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make, restarts):
     group, absent = behind_the_log(make)
     good = next(follower for follower in group.followers() if follower.up)
     group.corrupt(group.leader())
@@ -227,6 +229,9 @@ def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make
     absent.start()
     group.run(3.0)  # until all links are dialled again
     group.settle()
+    if restarts:
+        group.bounce(absent, power=True)
+        group.run(3.0)
     assert group.get(absent) == b"wrong"
     compare(group)
     assert (conflicts(group), repairs(group), group.get(good)) == (group.ids, {}, b"value:1")
@@ -234,6 +239,35 @@ def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make
     group.shut_down(good)
     compare(group)
     assert len(conflicts(group)) == 2
+
+
+def test_a_leader_and_its_copy_do_not_outvote_an_earlier_copy(make, monkeypatch):
+    monkeypatch.setattr(DigestVerifier, "_is_due", lambda *_: False)
+    group = make(snapshot_entries=10, retain_bytes=0, segment_bytes=8192)
+    good, bad = group.followers()
+    for member in (good, bad):
+        group.shut_down(member)
+        group.write(250)
+        member.start()
+        group.run(3.0)
+        group.settle()
+        group.corrupt(group.leader())
+    assert group.get(bad) == b"wrong"
+    compare(group)
+    assert (conflicts(group), group.get(good)) == (group.ids, b"value:1")
+
+
+def test_a_state_that_was_copied_after_a_failed_apply_does_not_outvote_the_good_replica(make):
+    group = make()
+    good, copy = group.followers()
+    group.shut_down(good)
+    group.corrupt(group.leader())
+    send(group, [copy.id])
+    group.until(lambda: repairs(group))
+    good.start()
+    group.run(3.0)
+    compare(group)
+    assert (conflicts(group), group.get(good)) == (group.ids, b"value:1")
 
 
 def test_a_leader_in_a_conflict_gives_no_copy_of_its_state(make):
@@ -258,8 +292,10 @@ def test_a_copy_counts_once_it_was_confirmed(make):
     absent.start()
     group.run(3.0)  # until all links are dialled again
     group.settle()
-    assert absent.replica.snapshots.is_unconfirmed_copy
+    assert absent.replica.snapshots.origin.copied_at
     compare(group)
+    group.bounce(absent, power=True)
+    group.run(3.0)
     victim = group.leader()
     group.corrupt(victim)
     compare(group)

@@ -11,6 +11,7 @@ from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import DIGEST_INTERVAL, Environment, SimMember
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import Simulation
+from persistence.directory import DataDirectory
 from raftkv.consensus.repair.verification import Outcome, describe
 from raftkv.machine.full_digest import full_digest
 
@@ -54,6 +55,9 @@ class VerifyingMember(SimMember):
         """The round outcomes across all incarnations."""
         self.installed = False
         """Whether this node has installed a leader's snapshot."""
+
+    def configure(self, directory: DataDirectory) -> None:
+        self.replica.snapshots.origin.persist(directory.copied_at, directory.record_copy)
 
     def _boot(self) -> None:
         super()._boot()

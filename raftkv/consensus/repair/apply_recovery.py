@@ -216,7 +216,7 @@ class ApplyRecovery:
     def _repair_conflict(self) -> None:
         """Start the repair that an abort record made necessary, if a member that can be its source is reachable."""
         if sources := list(filter(self.understands, self._core.other_members)):
-            self._repair.start(sources, self._conflict_at, self._core.apply_paused)
+            self._repair.start(sources, self._conflict_at, self._core.apply_paused, is_confirmed=False)
             self._conflict_at = 0
 
     def _on_exception(self, error: ApplyFailedError) -> None:
@@ -417,7 +417,7 @@ class ApplyRecovery:
         sources = [peer for peer in self._applied_by() if self._statuses[peer].valid]
         if sources:
             self._rebuild = None
-            self._repair.start(sources, self.paused_at, self._core.apply_paused)
+            self._repair.start(sources, self.paused_at, self._core.apply_paused, is_confirmed=False)
         return bool(sources)
 
     def _applied_by(self) -> list[str]:

@@ -227,7 +227,7 @@ class RunningHash:
         if report.is_acknowledged and not (own.is_acknowledged or core.dispute):
             core.count("digests_diverged")
             self._dispute.open(last, f"its results by entry {last} differ from the acknowledged ones on {name}", name)
-            self._repair.start([name], last, core.dispute)
+            self._repair.start([name], last, core.dispute, is_confirmed=False)
             self.on_diverged(name, report.after + 1, last)
         elif not peer.differs_by:
             peer.compared, peer.differs_by = report.after, last

@@ -51,6 +51,7 @@ class StateRepair:
         self._sources: deque[str] = deque()
         """The members that may supply a snapshot to repair this replica. Requests go to the first."""
         self._index = 0
+        self._is_confirmed = False
         self._request_due = self._last_reply = self._last_receiving = 0.0
         self.on_abandoned: Callable[[], None] = ignore
         """Called when an operator has cancelled a repair. Apply is still paused."""
@@ -65,11 +66,12 @@ class StateRepair:
         """Whether this replica is waiting for a snapshot that repairs it."""
         return bool(self._sources)
 
-    def start(self, sources: Sequence[str], index: int, reason: str) -> None:
+    def start(self, sources: Sequence[str], index: int, reason: str, *, is_confirmed: bool = True) -> None:
         """Start a repair: pause apply until another member's snapshot has replaced this replica's state.
 
         The snapshot must include log entry ``index``. The members in ``sources`` are asked in turn until one sends it.
-        They must all support :class:`RepairRequest`.
+        They must all support :class:`RepairRequest`. ``is_confirmed`` says that a majority or an operator has chosen their
+        state, so that the copy counts in comparisons of digests.
 
         A call during a repair replaces the list of members and may raise the required index. A transfer in progress
         continues if it meets the new requirements.
@@ -86,7 +88,7 @@ class StateRepair:
         if not self.active:
             core.count("state_repairs_started")
             self._index, core.changed = 0, True
-        self._sources, self._index = others, max(self._index, index)
+        self._sources, self._index, self._is_confirmed = others, max(self._index, index), is_confirmed
         self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = self, True
         core.apply_paused, core.state_invalid = reason, True
 
@@ -164,6 +166,8 @@ class StateRepair:
         """
         core, source = self._core, self._sources[0]
         self._snapshots.adopt_repair(info, staged)
+        if self._is_confirmed:
+            self._snapshots.origin.confirm()
         self._sources.clear()
         self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = None, False
         core.apply_paused, core.state_invalid, core.changed = "", False, True

@@ -8,8 +8,8 @@ member with a different digest replaces its state with a snapshot from a member 
 not repeated on replay.
 
 Without a majority no replica is known to be right, so none is overwritten and none serves
-(:mod:`raftkv.consensus.repair.dispute`). Rounds repeat until a missing voter or an operator resolves it. A follower that has
-just loaded a leader's snapshot is not independent evidence, because that leader may have diverged. Such followers cannot
+(:mod:`raftkv.consensus.repair.dispute`). Rounds repeat until a missing voter or an operator resolves it. A replica that has
+loaded a peer's snapshot is no independent evidence until a round confirms it, as that peer may have diverged. Such replicas cannot
 tip a comparison, or they could outvote the last good replica. Neither can one that contradicts what a leader may have
 acknowledged.
 
@@ -173,7 +173,7 @@ class DigestVerifier:
             digest = digester.poll()
             self._is_unfinished = digest is None
             if digest is not None and self._own in self._rounds and not core.apply_paused:
-                copied = self._snapshots.is_unconfirmed_copy
+                copied = bool(self._snapshots.origin.copied_at)
                 report = DigestReport(*self._own, self._rounds[self._own].index, digest, copied)
                 self._release(is_forced=True)
                 self._held = report, core.monotonic() + HOLD_S
@@ -311,14 +311,15 @@ class DigestVerifier:
         votes = Counter(one.digests[voter] for voter in core.voters if voter in one.digests)
         majority_digest = next((digest for digest, count in votes.items() if 2 * count > len(core.voters)), None)
         witnesses = Counter(one.digests[voter] for voter in core.voters if voter in one.digests.keys() - one.copies)
+        # A differing copy stands for its source as it was then, which may have been right.
         if majority_digest is not None and all(
-            count < witnesses[majority_digest] for other, count in witnesses.items() if other != majority_digest
+            max(1, witnesses[other]) < witnesses[majority_digest] for other in votes if other != majority_digest
         ):
             is_confirmed = witnesses[majority_digest] > 1 or votes[majority_digest] == len(core.voters)
             if is_confirmed and one.digests.get(core.node_id) == majority_digest and not self.dispute.awaited:
                 self._settle(one)
-                if core.node_id in one.copies:
-                    self._snapshots.is_unconfirmed_copy = False
+                if core.node_id in one.copies and one.index >= self._snapshots.origin.copied_at:
+                    self._snapshots.origin.confirm()
             self._follow_majority(one, majority_digest)
             return
         awaited = [voter for voter in core.voters if voter == core.node_id or self._takes_part(voter)]
@@ -363,7 +364,7 @@ class DigestVerifier:
             self._repair.cancel()
             self._repair.on_abandoned()
         self.running_hash.restart(self._core.applied)
-        self._snapshots.is_unconfirmed_copy = False
+        self._snapshots.origin.confirm()
         self._trust_state()
 
     def _trust_state(self) -> None:

@@ -27,6 +27,7 @@ from raftkv.consensus.journal import WriteAheadLog
 from raftkv.consensus.membership.configuration import unwrap, wrap
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.replication import Replication
+from raftkv.consensus.snapshots.origin import StateOrigin
 from raftkv.consensus.snapshots.receiver import (
     RETRY_S,
     RETRY_S_MAX,
@@ -103,8 +104,7 @@ class Snapshots:
         self.newest = store.newest()
         self.previous_index = 0
         """The last index of the previous snapshot, if known. That snapshot is the fallback if the newest is corrupt."""
-        self.is_unconfirmed_copy = False
-        """Whether the state came from a leader's snapshot and no digest comparison has confirmed it since."""
+        self.origin = StateOrigin()
         self.on_loaded: Callable[[int], None] = ignore
         """Called with the last index of a snapshot that has replaced the state."""
         self.on_written: Callable[[int, bool], None] | None = None
@@ -112,6 +112,7 @@ class Snapshots:
             core, replication, lambda: self.newest, store.open, self._write_another, background
         )
         self.receiver = SnapshotReceiver(core, store.receive, state.stage, self._install, background)
+        self.receiver.before_publish = self.origin.mark_copied
 
     @property
     def index(self) -> int:
@@ -288,7 +289,6 @@ class Snapshots:
         """
         self._state.adopt(staged)
         self.on_loaded(info.meta.index)
-        self.is_unconfirmed_copy = False
         self.newest, self.previous_index = info, info.meta.index  # no older snapshot is left to fall back on
         configuration, _ = unwrap(info.meta.extra)
         if configuration is not None and configuration.index > self._membership.for_snapshot.index:
@@ -312,7 +312,7 @@ class Snapshots:
     def _install(self, peer: str, term: int, info: SnapshotInfo, staged: Staged) -> None:
         """Switch to the leader's complete snapshot ``info``, whose content has been loaded into ``staged``."""
         core, index = self._core, info.meta.index
-        self._staged, self.is_unconfirmed_copy = staged, True
+        self._staged = staged
         try:
             core.deliver(peer, {**empty_append(term, index), "serialized": info})
         finally:

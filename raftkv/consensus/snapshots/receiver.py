@@ -147,6 +147,8 @@ class SnapshotReceiver:
         """The disk error for a snapshot that this node still needs, or None."""
         self.on_end: Callable[[str, int, OSError | None], None] | None = None
         """Called with (file name, size, error) when a snapshot is installed or fails with a new kind of error."""
+        self.before_publish: Callable[[int], None] = lambda _index: None
+        """Called with a snapshot's last index before its file gets its final name. An OSError fails the transfer."""
         self.installed_total = 0
         self.repair: Repair | None = None
 
@@ -384,6 +386,7 @@ class SnapshotReceiver:
     def _finish(self, transfer: _Transfer) -> None:
         core = self._core
         repair = self.repair if transfer.is_repair else None
+        self.before_publish(transfer.index)
         info = transfer.incoming.publish(replacing=repair is not None)
         self._transfer = None
         if repair is None:

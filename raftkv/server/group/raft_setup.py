@@ -113,6 +113,7 @@ def make_replica(
     raft.replica.election.on_waiting = report.warning
     raft.replica.appends.on_diverged = lambda: _exit_diverged(directory)
     raft.replica.verifier.dispute.persist(directory.dispute, directory.record_dispute)
+    raft.replica.snapshots.origin.persist(directory.copied_at, directory.record_copy)
     membership = raft.replica.membership
     # A restored member knows no disk ids at first, so it would follow a cluster that empty members founded without it.
     membership.needs_all_founders = settings.bootstrap == "all" or is_restored_id(raft.me.cluster_id)
