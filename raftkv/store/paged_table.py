@@ -44,6 +44,10 @@ _LOADING_RECORDS: Final = 4
 _BATCH_BYTES: Final = 1024 * 1024
 
 
+class DamagedPagesError(ValueError):
+    """This replica's pages have lost or changed an element. Digests miss that, because they read no page."""
+
+
 def batched(strings: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Yield lists that are short enough to hold, and long enough for their elements to share the reads of pages."""
     batch, size = [], 0
@@ -176,7 +180,7 @@ class PagedTable(Journaled):
             hashes -= sum(starmap(self.element_hash, elements))
             yield pack_parts(chain(*[*zip(*elements, strict=True)][: self.columns]))
         if hashes:
-            raise ValueError("the elements in pages do not match their digest")
+            raise DamagedPagesError("the elements in pages do not match their digest")
 
     # ---------------------------------------------------------------- changing
     def _insert(self, number: int, name: bytes, payload: bytes) -> None:

@@ -42,6 +42,7 @@ class Dispute:
 
     def settle(self) -> None:
         """Serve again."""
+        self.index = 0
         self._set("", "")
 
     def _set(self, reason: str, awaited: str) -> None:

@@ -2,11 +2,13 @@
 
 A *bad value* is a key's value that cannot be digested or written to a snapshot, because a bug has corrupted it. Log
 entries are still applied and digests are still compared. Snapshots, however, fail with an error until the key is
-deleted, because a snapshot that left the key out would silently lose data.
+deleted, because a snapshot that left the key out would silently lose data. If only this replica's pages are damaged,
+it stops serving and is repaired instead.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Literal, TypeAlias
@@ -19,9 +21,11 @@ from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Report
 from raftkv.server.runtime import Component, GroupEvents
+from raftkv.store.paged_table import DamagedPagesError
 
 Finder: TypeAlias = Literal["digest", "snapshot"]
 
+_DAMAGED_PAGES: Final = BadValue.of(0, b"", DamagedPagesError()).error
 _EVENTS: Final[Mapping[Outcome, str]] = {
     "diverged": "this replica has diverged from the majority; it is repaired from a snapshot",
     "other_diverged": "another replica has diverged from the majority; it repairs itself",
@@ -45,6 +49,8 @@ class Integrity(Component):
         self._takes_part = takes_part
         self._log = log
         self._bad: dict[Finder, list[BadValue]] = {"digest": [], "snapshot": []}
+        self._keeps_damage = False
+        """Whether an operator has chosen this replica's state although its snapshots fail."""
         self._digester = ForkedDigester(
             lambda: full_digest(machine),
             lambda values: self._record_bad_values("digest", values),
@@ -98,9 +104,26 @@ class Integrity(Component):
         """
         error = self._replica.snapshots.error
         if size_bytes:
+            self._keeps_damage = False
             self._record_bad_values("snapshot", [])
         elif isinstance(error, BadValuesError):
-            self._record_bad_values("snapshot", error.values)
+            damaged = [value for value in error.values if value.error == _DAMAGED_PAGES]
+            if not damaged or self._keeps_damage:
+                self._record_bad_values("snapshot", error.values)
+            elif not self._replica.core.apply_paused:  # otherwise the state is being replaced already
+                self._repair_pages(damaged[0])
+
+    def _repair_pages(self, value: BadValue) -> None:
+        """Stop serving, and ask the peers for a snapshot. One with the same damage cannot write any."""
+        core = self._replica.core
+        self._log.error("the pages of a value are damaged on this replica", value=str(value))
+        reason = (
+            "the pages of a value are damaged here; if no peer repairs this node, restart it to rebuild them, "
+            "or run RAFT.REPAIR NO ONE and delete the key that its log names"
+        )
+        self._replica.verifier.dispute.open(sys.maxsize, reason)  # digests agree, so none may settle it
+        if core.other_members:
+            self._replica.state_repair.start(core.other_members, core.applied, reason, is_confirmed=False)
 
     def _record_bad_values(self, finder: Finder, values: list[BadValue]) -> None:
         for value in values:
@@ -163,6 +186,7 @@ class Integrity(Component):
         if self._replica.apply_recovery.failed_index:
             raise CommandError(f"{self._replica.core.apply_paused}; nothing was done, resolve that first")
         self._log.warning("an operator declared this replica correct", dispute=self.unresolved)
+        self._keeps_damage = self._replica.snapshots.failed
         self._replica.verifier.keep_state()
 
     def repair_from(self, source: str) -> None:

@@ -19,6 +19,7 @@ from raftkv.errors import NoLeaderError
 from raftkv.protocol.typed import ErrorText
 from tests.forks import FORKS
 from tests.injected import bugs
+from tests.injected.values import lose_a_paged_row
 
 
 def start(make_cluster, nodes: int, buggy: list[int], **settings: object) -> Cluster:
@@ -104,6 +105,55 @@ def test_a_script_with_other_results_is_caught_without_digests_and_acknowledged_
     assert "than the leader acknowledged" in cluster.log(expected.index(1))
     cluster.wait_converged()
     assert [call(cluster, place, "LRANGE", "done", 0, -1) for place in range(3)] == [[b"job"]] * 3
+
+
+def lose_row(make_cluster, nodes: int, buggy: list[int]) -> Cluster:
+    """Fill a hash that is larger than the memory, and let a snapshot find that a field is missing."""
+    cluster: Cluster = make_cluster(nodes, start=False, maxmemory="8mb", maxmemory_policy="tier")
+    cluster.patches.update(dict.fromkeys(buggy, Patch.of(lose_a_paged_row)))
+    cluster.start_all()
+    cluster.wait_ready()
+    with RaftKV(cluster.addresses) as db:
+        for start in range(0, 14_000, 200):
+            db.hset("big", mapping=dict.fromkeys(range(start, start + 200), "x" * 1000))
+    call(cluster, cluster.leader(), "HSET", "big", "lost", "found")  # a session would put the reply into the digest
+    for place in buggy:
+        assert call(cluster, place, "HLEN", "big") == 14_000
+    for place in buggy:
+        assert isinstance(call(cluster, place, "SAVE"), ErrorText)
+    return cluster
+
+
+def test_a_replica_that_has_lost_a_row_of_a_paged_hash_is_repaired(make_cluster):
+    cluster = lose_row(make_cluster, 3, [0])
+    wait_until(lambda: metric(cluster, 0, "state_repairs_total") == 1, "the repair")
+    assert "refuses reads and writes" in cluster.log(0)
+    assert "delete its key" not in cluster.log(0)
+    cluster.wait_ready()
+    assert call(cluster, 0, "HGET", "big", "lost") == b"found"
+    wait_until(lambda: call(cluster, 0, "SAVE") == "OK", "a snapshot")
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("remedy", ["restart", "delete"])
+def test_without_an_intact_peer_a_lost_row_waits_for_the_operator(make_cluster, nodes, remedy):
+    places = [*range(nodes)]
+    cluster = lose_row(make_cluster, nodes, places)
+    wait_until(lambda: all("RAFT.REPAIR NO ONE" in str(call(cluster, at, "HLEN", "big")) for at in places), "refusals")
+    if remedy == "restart":
+        cluster.kill(*places)
+        cluster.patches.clear()
+        cluster.start_all()
+        cluster.wait_ready()
+        wait_until(lambda: call(cluster, 0, "HGET", "big", "lost") == b"found", "the rebuilt hash")
+    else:
+        for place in places:
+            assert call(cluster, place, "RAFT.REPAIR", "NO", "ONE") == "OK"
+        cluster.wait_ready()
+        assert isinstance(call(cluster, 0, "SAVE"), ErrorText)
+        assert call(cluster, 0, "DEL", "big") == 1
+    cluster.wait_ready()
+    wait_until(lambda: call(cluster, 0, "SAVE") == "OK", "a snapshot")
 
 
 def assert_refuses_data(cluster: Cluster, place: int) -> None:
