@@ -96,7 +96,8 @@ class ApplyProgress:
             # The line must be gone if this process keeps no record, or if the volume returns to the machine that it names.
             boot_line = boot_path.read_bytes()
             boot_path.unlink()
-            OsFiles().fsync_dir(directory)
+            with suppress(OSError):  # a full disk must not cost the record
+                write_file(directory, BOOT_FILE_NAME, b"", OsFiles())
         found = path.read_bytes() if path.exists() else b""
         if len(found) != len(EMPTY) or not found.startswith(_HEADER):
             write_file(directory, FILE_NAME, EMPTY, OsFiles())
