@@ -306,6 +306,7 @@ class CaseGenerator:
             limits = JobLimits(rng.random() < 0.5, (), rng.choice((0, 2000, 1 << 20)), rng.choice((0, 200, 1 << 20)))
             if version >= V11 and rng.random() < 0.5:
                 limits = replace(limits, request_bytes_max=rng.choice((1, 500)), branch_index=rng.choice((0, 1 << 30)))
+                limits = replace(limits, unbranchable=(0,) * (rng.random() < 0.2), are_branches_full=rng.random() < 0.2)
             groups[at:at] = memory.ceiling_group(0, 1 << 30), memory.jobs_group(limits)
             self._end_of_limit = [memory.ceiling_group(0, None), memory.jobs_group(None)]
 

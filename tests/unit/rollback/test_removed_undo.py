@@ -113,7 +113,9 @@ def eventual_quarantine():
 
 
 def branch_whose_drop_is_rolled_back():
-    calls = encode_commands([script([BEGIN, *commands("FLUSHALL"), ROLL_BACK]), *commands("LLEN q")])
+    calls = encode_commands(
+        [script([BEGIN, *commands("SELECT 0"), *commands("FLUSHALL"), ROLL_BACK]), *commands("LLEN q")]
+    )
     with savepoint_commands():
         _, replies = test_fences.branched().apply(test_fences.OLD, Group(TXN, 15, 2, calls))
     check_equal("the reply after the rollback", replies[-1], 2)
