@@ -118,7 +118,7 @@ class DivergenceSimulation(Simulation):
     def _choose(self) -> None:
         """Keep starting the repairs that need an operator. Nothing can be written until then."""
         diverged = self._diverged()
-        healthy = [item for item in self.ids if item not in diverged]
+        healthy = [item for item in self.ids if item not in diverged and not self._needs_snapshot(item)]
         for member in map(self.members.__getitem__, diverged):
             replica = member.replica
             voters = replica.core.voters  # members may have left, so the healthy voters may no longer be a majority
@@ -126,6 +126,12 @@ class DivergenceSimulation(Simulation):
             if healthy and member.up and replica.core.dispute.startswith("no majority") and is_stuck:
                 member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
         self.scheduler.after(0.1, self._choose)
+
+    def _needs_snapshot(self, node_id: str) -> bool:
+        """Return whether a replica is behind a leader's log. It then has no state of its own to compare."""
+        leaders = (member.replica for member in self.members.values() if member.up and member.replica.core.is_leader)
+        found = (leader.replication.progress.get(node_id) for leader in leaders)
+        return any(progress is not None and progress.needs_snapshot for progress in found)
 
     def _drain(self) -> None:
         """Wait until every diverged replica is repaired, and raise Violation if that takes too long.
