@@ -401,7 +401,7 @@ app.command("export", rich_help_panel=USE_PANEL)(connects(export, alias="--from"
 app.command("restore", rich_help_panel=BACKUP_PANEL)(restore)
 app.command("rollback", rich_help_panel=BACKUP_PANEL)(connects(rollback))
 app.command("diff", rich_help_panel=BACKUP_PANEL)(diff)
-app.command("recover", rich_help_panel=RESCUE_PANEL)(recover)
+app.command("recover", rich_help_panel=RESCUE_PANEL)(connects(recover))
 app.command("repair", rich_help_panel=RESCUE_PANEL)(repair)
 app.add_typer(chaos_app, name="chaos", rich_help_panel=TESTING_PANEL)
 app.command("sim", rich_help_panel=TESTING_PANEL)(sim)

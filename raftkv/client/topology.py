@@ -68,6 +68,8 @@ class Topology:
         self._cluster = b""
         """The id of the sharded cluster, once a node has named it."""
         self._incarnations: dict[int, bytes] = {}
+        self._revision = 0
+        """The newest revision of the directory since a shard was recovered, which alone changes an incarnation."""
         self._owners = array("H")
         self._shard_at: dict[str, int] = {}
         self.takes_pop_attempts: dict[int, bool] = {}
@@ -119,7 +121,7 @@ class Topology:
     def after_fork(self) -> Topology:
         """Return a view without sessions or held locks that expects the same cluster."""
         fresh = Topology(self.addresses(), self._monotonic)
-        fresh.sharded, fresh._cluster = self.sharded, self._cluster
+        fresh.sharded, fresh._cluster, fresh._revision = self.sharded, self._cluster, self._revision
         fresh._incarnations, fresh._shard_at = dict(self._incarnations), dict(self._shard_at)
         return fresh
 
@@ -137,8 +139,9 @@ class Topology:
         if cluster != self._cluster:
             if self._cluster and not number == self._shard_at.get(address) == 0:
                 return "is in another sharded cluster"
-            self._cluster, self._incarnations, self._stale = cluster, {}, True
+            self._cluster, self._incarnations, self._revision, self._stale = cluster, {}, 0, True
         if self._incarnations.get(number) not in {None, status.get(b"incarnation", b"")}:
+            self.doubt()  # the other shards know whether it was recovered
             return f"is in another incarnation of shard {number}"
         return ""
 
@@ -163,6 +166,8 @@ class Topology:
         owners = owner_table(reply[b"slots"])
         numbers = set(owners)
         with self._lock:
+            if (revision := reply.get(b"recovered", 0)) > self._revision:
+                self._revision, self._incarnations = revision, dict(reply[b"incarnations"])
             self._incarnations = dict(reply.get(b"incarnations", ())) | self._incarnations
             shards, is_first = dict(self.shards), not self._owners
             for number, retired, leader, members in reply[b"shards"]:

@@ -9,6 +9,8 @@ next, ordered so that a crash at any moment is safe:
 
 If the log were written first, a crash could leave a node that elects itself under the *old* cluster id while old
 members come back.
+
+The other shards of a sharded cluster must agree before step 1 (:mod:`raftkv.server.shards.replacement`).
 """
 
 from __future__ import annotations
@@ -29,8 +31,12 @@ from raftkv.consensus.membership.configuration import Configuration, Member
 from raftkv.consensus.membership.survivor import SurvivorState, examine, force_new_cluster
 from raftkv.consensus.repair.integrity import never_held_a_term
 from raftkv.errors import ConfigError, InvariantError, RaftKVError
+from raftkv.machine.batch import encode_group, header
+from raftkv.machine.shards.directory import Directory
+from raftkv.machine.shards.orders import SetDirectory, order_group
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.points import READ_ENTRIES, from_directory
+from raftkv.offline.shard_survivor import ShardSummary, summarize
 from raftkv.offline.state import shard_state_of
 
 _ENLIST: Final = b"\xa4type\xa6Enlist"
@@ -110,6 +116,9 @@ class StoppedNode:
         """
         self._files = files or OsFiles()
         self._now_s = now_s
+        self.shard: ShardSummary | None = None
+        """Set by :meth:`check_recoverable` if this node belongs to a shard."""
+        self._header = b""
         try:
             self._directory = DataDirectory.open_stopped(path, self._files)
         except PersistenceError as error:
@@ -238,31 +247,25 @@ class StoppedNode:
                 "old or partial; recover another survivor. If there is none: --even-if-not-a-member"
             )
         with translate_errors(self._directory.path):
-            number = self._shard_number()
-        if number is not None:
-            raise RaftKVError(
-                f"{report.node_id} belongs to shard {number} of a sharded cluster. Its log may have lost a move, so that "
-                "alone it could own slots that another shard owns too. Stop all shards, pass one directory of each to "
-                "raftkv backup combine, and restore the result; see docs/runbooks/quorum-loss.md"
-            )
+            machine = from_directory(self._directory, self._files).machine if self._mentions_shards() else None
+        if machine is not None and machine.shards.number is not None:  # Enlist may have been refused, or undone
+            self.shard, self._header = summarize(machine), header(machine.stamp_ms, machine.cluster_version)
 
-    def _shard_number(self) -> int | None:
-        """Return the number of the shard that this node belongs to. The keys are loaded only if the files mention one."""
+    def _mentions_shards(self) -> bool:
+        """Return whether this node may belong to a shard, without loading its keys."""
         with closing(OverlayFiles(self._files)) as files:
             newest = (store := SnapshotStore(self._directory.snapshot_path, files)).newest()
             with suppress(InvariantError):  # no node starts on a snapshot whose header it cannot read
-                if newest is not None and (number := shard_state_of(store.read(newest)).shards.number) is not None:
-                    return number
+                if newest is not None and shard_state_of(store.read(newest)).shards.directory_number is not None:
+                    return True
             with Log.open(self._directory.log_path, files=files) as log:
                 first = max(log.first_index, newest.index + 1 if newest else 1)
                 slices = (log.entries(low, READ_ENTRIES) for low in range(first, log.last_index + 1, READ_ENTRIES))
-                if not any(_ENLIST in payload for entries in slices for payload, _, _ in entries):
-                    return None
-        return from_directory(self._directory, self._files).machine.shards.number  # the order may have been refused
+                return any(_ENLIST in payload for entries in slices for payload, _, _ in entries)
 
-    def recover(self, cluster_id: str, new_disk_id: str) -> int:
+    def recover(self, cluster_id: str, new_disk_id: str, approved: Directory | None = None) -> int:
         """Make this node the only member of the new cluster ``cluster_id``, and return the log index of the new
-        configuration.
+        configuration. A member of a shard needs the directory that the other shards have ``approved``.
 
         ``new_disk_id`` becomes the id of the data directory if the directory has none, or if the node had been removed
         from the old cluster. After a RaftKVError, either nothing changed or the command can be rerun, as the message
@@ -270,6 +273,12 @@ class StoppedNode:
         recovery is rerun.
         """
         self._reject_old_cluster_id(cluster_id)
+        incarnation, entry = "", b""
+        if self.shard is not None:
+            if approved is None or (listed := approved.shard(self.shard.number)) is None:
+                raise InvariantError("the other shards have not approved this recovery")
+            incarnation = listed.incarnation or ""
+            entry = self._header + encode_group(order_group(SetDirectory(approved)))
         report, directory = self.report, self._directory
         disk_id = report.disk_id if report.is_member and report.disk_id else new_disk_id
         try:
@@ -277,7 +286,9 @@ class StoppedNode:
             with Log.open(directory.log_path, files=self._files) as log:
                 directory.begin_move(cluster_id, disk_id)
                 directory.begin_log(log.salt)
-                index = force_new_cluster(log, newest.meta if newest else None, report.node_id, disk_id)
+                index = force_new_cluster(
+                    log, newest.meta if newest else None, report.node_id, disk_id, incarnation, entry
+                )
             if log.failed is not None:
                 raise log.failed
             directory.finish_move()

@@ -76,7 +76,7 @@ def begin(seen: Observation, shard: Shard, record: ShardRecord, progress: Progre
         return record
     left = survivors(shard, record)
     if sharded:
-        refusal = "a shard cannot be recovered alone"
+        refusal = "the operator cannot recover a shard alone"
     elif request.survivor not in left or request.survivor not in shard.claims:
         refusal = f"{request.survivor} is not a survivor"
     elif is_deleted(shard.claims[request.survivor]):

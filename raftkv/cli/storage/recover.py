@@ -18,12 +18,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.failures import fail
 from raftkv.errors import RaftKVError
 from raftkv.util.clock import SystemClock
 
 if TYPE_CHECKING:
     from raftkv.offline.recover import MemberReport, SurvivorReport
+    from raftkv.offline.shard_survivor import Approval, Survivor
 
 EXIT_NOT_DONE: Final = 1
 """The inspected directory is damaged, or the user did not confirm."""
@@ -41,6 +43,7 @@ SURVIVOR_ADVICE: Final = (
 
 
 def recover(
+    endpoint: Endpoint,
     data: Annotated[Path, typer.Option("--data", help="Data directory of the node, which must be stopped.")],
     force_new_cluster: Annotated[
         bool,
@@ -68,10 +71,14 @@ def recover(
 
     Without --force-new-cluster nothing is changed: the command shows what the directory holds and how to choose the
     best survivor. See docs/runbooks/quorum-loss.md.
+
+    For a member of a shard, --force-new-cluster needs the --address of a node of another shard. The other shards keep
+    serving. They refuse a survivor that lacks a move of slots, a part of a transaction or, on shard 0, a definition.
     """
     if not force_new_cluster and (cluster_id or accept or even_if_not_a_member):
         _refuse("--cluster-id, --yes-i-accept-data-loss and --even-if-not-a-member require --force-new-cluster")
     from raftkv.offline.recover import StoppedNode
+    from raftkv.offline.shard_survivor import Survivor
 
     try:
         with StoppedNode(str(data), SystemClock().wall_ms() / 1000) as node:
@@ -80,8 +87,12 @@ def recover(
             node.check_recoverable(even_if_not_a_member=even_if_not_a_member)
             new_id = node.new_cluster_id(cluster_id, secrets.token_hex(8))
             echo = _to_stderr if as_json else print
+            survivor = Survivor(node.shard, node.report.node_id, new_id, secrets.token_hex(16)) if node.shard else None
+            for line in _ask_shards(endpoint, survivor, "DRYRUN").warnings if survivor else ():
+                echo(f"WARNING for this shard: {line}.")
             _confirm(node.report, new_id, echo, accepted=accept)
-            index = node.recover(new_id, secrets.token_hex(8))
+            approved = _ask_shards(endpoint, survivor).directory if survivor else None
+            index = node.recover(new_id, secrets.token_hex(8), approved)
             if as_json:
                 print(json.dumps({"cluster_id": new_id, "configuration_index": index, "before": asdict(node.report)}))
             for line in next_steps(node.report, new_id, index, data):
@@ -168,6 +179,27 @@ def _age(seconds: float) -> str:
 
 
 # ------------------------------------------------------------------ recovering
+def _ask_shards(endpoint: Endpoint, survivor: Survivor, *options: str) -> Approval:
+    from msgspec import msgpack
+
+    from raftkv.offline.shard_survivor import Approval
+    from raftkv.serialization import encode_msgpack
+
+    try:
+        with endpoint.connect(endpoint.timeout_s) as connection:
+            reply = connection.request("RAFT.SHARDS", "RECOVER", encode_msgpack(survivor), *options)
+    except (RaftKVError, OSError) as error:
+        outcome = (
+            "Nothing was changed" if options else "The data directory is unchanged, and the command can be repeated"
+        )
+        raise RaftKVError(
+            f"{survivor.node_id} belongs to shard {survivor.summary.number}, so a node of another shard (--address) "
+            f"must approve: {getattr(error, 'message', error)}. {outcome}"
+        ) from error
+    assert isinstance(reply, bytes)
+    return msgpack.decode(reply, type=Approval)
+
+
 def _confirm(report: SurvivorReport, new_id: str, echo: Callable[[str], None], *, accepted: bool) -> None:
     for line in warning(report, new_id):
         echo(line)

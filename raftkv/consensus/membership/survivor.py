@@ -10,7 +10,7 @@ consensus rules apply from that entry onwards.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from persistence.snapshot_file import SnapshotMeta
 from raftkv.consensus.journal import WriteAheadLog
@@ -47,8 +47,17 @@ def examine(log: WriteAheadLog, snapshot: SnapshotMeta | None) -> SurvivorState:
     return SurvivorState(log.last_index, log.last_term, newest, before)
 
 
-def force_new_cluster(log: WriteAheadLog, snapshot: SnapshotMeta | None, node_id: str, disk: str) -> int:
+def force_new_cluster(
+    log: WriteAheadLog,
+    snapshot: SnapshotMeta | None,
+    node_id: str,
+    disk: str,
+    incarnation: str = "",
+    entry: bytes = b"",
+) -> int:
     """Make ``node_id``, with disk id ``disk``, the only member. Return the index of the durable configuration entry.
+
+    A shard passes the ``incarnation`` that the other shards expect, and an ``entry`` to apply before it serves.
 
     Safe to repeat after a crash at any point. Raises the same errors as :func:`examine`.
     """
@@ -61,6 +70,10 @@ def force_new_cluster(log: WriteAheadLog, snapshot: SnapshotMeta | None, node_id
         log.append(snapshot.index, snapshot.term, unwrap(snapshot.extra)[1])
     index = state.last_index + 1
     log.set_hard_state(term, None)
-    log.append(index, term, state.configuration.with_sole_member(node_id, disk).encode())
+    if entry:
+        log.append(index, term, entry)
+        index += 1
+    configuration = replace(state.configuration.with_sole_member(node_id, disk), incarnation=incarnation)
+    log.append(index, term, configuration.encode())
     log.sync()
     return index

@@ -9,7 +9,7 @@ from raftkv.errors import CommandError
 from raftkv.legacy import amends, replaces
 from raftkv.machine import stepper
 from raftkv.machine.shards import guard, orders, transactions
-from raftkv.machine.shards.state import ShardState
+from raftkv.machine.shards.state import ShardState, keeps_abandoned
 from raftkv.protocol.replies import Reply
 from raftkv.rules import Rule
 
@@ -20,8 +20,14 @@ def _apply_order(newer: Rule, state: ShardState, context: Context, order: orders
     if isinstance(order, orders.Unshard):
         raise CommandError("this order about shards cannot be read")
     if isinstance(order, orders.Enlist | orders.SetDirectory):
-        order = replace(order, directory=replace(order.directory, autopilot=UNSET))
+        order = replace(order, directory=replace(order.directory, autopilot=UNSET, abandoned=UNSET))
     return newer(state, context, order)
+
+
+@replaces(keeps_abandoned)
+def _not_yet(_version: int) -> bool:
+    """A shard could not be recovered alone."""
+    return False
 
 
 @replaces(guard.cross_slot_refusal)

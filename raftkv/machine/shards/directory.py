@@ -102,6 +102,8 @@ class Directory(Struct, frozen=True):
     """The eventual databases whose keys are on the owners of their slots. The others are on shard 0."""
     spreading: DatabaseNumber | UnsetType = UNSET
     """The database that is to be in ``spread`` next (:mod:`raftkv.server.shards.eventual_databases`)."""
+    abandoned: tuple[tuple[ShardNumber, str], ...] | UnsetType = UNSET
+    """The number and cluster id of each group that a recovery has replaced (:mod:`raftkv.server.shards.replacement`)."""
 
     @property
     def spreads_keys(self) -> bool:

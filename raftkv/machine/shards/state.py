@@ -152,6 +152,12 @@ def veto_as_shard(host: Host, number: int, _version: int) -> str | None:
     return host.sharding_veto() if number else placement_veto(host.keyspace)
 
 
+@versioned
+def keeps_abandoned(_version: int) -> bool:
+    """Return whether a shard logs :attr:`Directory.abandoned`, and so can fence off another shard's old members."""
+    return True
+
+
 def _fill(states: bytearray, state: int, first: int, last: int) -> None:
     states[first : last + 1] = bytes([state]) * (last + 1 - first)
 
@@ -338,7 +344,8 @@ class ShardState:
         ahead = directory.revision - self.directory.revision
         if self.number is None and directory.placing is not msgspec.UNSET:  # Unshard has overtaken this proposal
             return False
-        if ahead < 1 or (ahead > 1 and not self.number):
+        may_skip = self.number or any(number == 0 for number, _ in directory.abandoned or ())  # a recovery does that
+        if ahead < 1 or (ahead > 1 and not may_skip):
             return False
         if self.number == 0 and self.outgoing is not None and directory.spreading != self.directory.spreading:
             return False  # the move would change its meaning

@@ -27,7 +27,7 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode
 from raftkv.rules import versioned
 from raftkv.server.catalog.publisher import Publisher
-from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
+from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, ShardIdentity, Task, gather
 from raftkv.versions import V11
 
 CALL_S: Final = 10.0
@@ -94,7 +94,7 @@ class CatalogControl:
         self._publisher = Publisher(
             replica, lambda shard, order, timeout_s: rpc.request(shard, _INSTALL, _Install(order), timeout_s)
         )
-        self._prepared: dict[int, int] = {}
+        self._prepared: dict[ShardIdentity, int] = {}
         """For each target of a move, a revision that it is known to have."""
         rpc.register_steps(_RUN, self._serve_run)
         rpc.register_steps(_CHANGE_PLUGINS, self._serve_change_plugins)
@@ -178,10 +178,10 @@ class CatalogControl:
 
     async def _prepare(self, target: int) -> None:
         """Make sure that keys never move to a shard whose catalog is older than this shard's."""
-        revision = self._catalog.revision
-        if target and self._prepared.get(target, -1) < revision:
+        revision, identity = self._catalog.revision, self._view.identity(target)
+        if target and self._prepared.get(identity, -1) < revision:
             await self.publish_to(target, CALL_S)
-            self._prepared[target] = revision
+            self._prepared[identity] = revision
 
     async def _call(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
         """Call a shard, and wait for an election if it has no leader."""

@@ -48,12 +48,12 @@ class Publisher:
         self._send = send
         self._content: Content | None = None
         self._shard_count = 0
-        self._progress: defaultdict[int, _Progress] = defaultdict(_Progress)
+        self._progress: defaultdict[tuple[int, int], _Progress] = defaultdict(_Progress)
         self._copy_ended = Signal(replica.call_later)
 
     def start(self, shard: int, retry_s: float) -> None:
         """Begin a copy if the shard may be behind, unless one is running or failed less than ``retry_s`` ago."""
-        progress = self._progress[shard]
+        progress = self._progress_of(shard)
         if progress.copying or self._has(shard, self._catalog.revision):
             return
         if self._replica.clock.monotonic() >= progress.failed_at + retry_s:
@@ -66,12 +66,16 @@ class Publisher:
         deadline = clock.monotonic() + timeout_s
         while not self._has(shard, wanted):
             if clock.monotonic() >= deadline:
-                raise BusyError(self._progress[shard].error or f"no answer within {timeout_s:g} s")
+                raise BusyError(self._progress_of(shard).error or f"no answer within {timeout_s:g} s")
             self.start(shard, RETRY_S)
             await self._copy_ended.wait(RETRY_S)
 
+    def _progress_of(self, shard: int) -> _Progress:
+        """A recovered shard may lack what it had confirmed, so each recovery makes this node ask again."""
+        return self._progress[shard, len(self._replica.state.directory.abandoned or ())]
+
     def _has(self, shard: int, revision: int) -> bool:
-        confirmed = self._progress[shard].confirmed
+        confirmed = self._progress_of(shard).confirmed
         return confirmed is not None and confirmed.revision >= revision
 
     def _on_copy_ended(self, progress: _Progress, content: Content, error: RaftKVError | None) -> None:
@@ -83,7 +87,7 @@ class Publisher:
         self._copy_ended.notify()
 
     async def _update(self, shard: int) -> Content:
-        content, base = self._current(), self._progress[shard].confirmed
+        content, base = self._current(), self._progress_of(shard).confirmed
         held = await (self._install(shard, None) if base is None else self._copy(shard, content, base))
         if held < content.revision:  # unknown to this node, or another node has published meanwhile
             held = await self._copy(shard, content, None)
@@ -98,7 +102,7 @@ class Publisher:
         return held
 
     def _install(self, shard: int, order: AddScripts | Copy | None) -> Steps[int]:
-        return self._send(shard, order, RETRY_TIMEOUT_S if self._progress[shard].error else FIRST_TIMEOUT_S)
+        return self._send(shard, order, RETRY_TIMEOUT_S if self._progress_of(shard).error else FIRST_TIMEOUT_S)
 
     def _current(self) -> Content:
         if not self._replica.state.is_valid:  # the other shards would lose their functions, hooks and indexes

@@ -8,15 +8,16 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from msgspec import to_builtins
+from msgspec import DecodeError, msgpack, to_builtins
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.shards.directory import SHARDS_MAX
+from raftkv.offline.shard_survivor import Survivor
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
-from raftkv.serialization import encode_json
+from raftkv.serialization import encode_json, encode_msgpack
 from raftkv.server.analytics import AnalyticsQuery, merged
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help, printable
@@ -257,6 +258,23 @@ async def shards_autopilot(context: ServerContext, argv: Argv) -> Reply:
         field, low, high = _AUTOPILOT_OPTIONS[name]
         settings[field] = parse_int(word, f"{name.decode()} must be a number from {low} to {high}", low=low, high=high)
     return await _administer(context, SetAutopilot(mode == b"ON", **settings))
+
+
+@_change_command(
+    "RAFT.SHARDS RECOVER",
+    arity=-3,
+    since="raftkv 0.3.0",
+    syntax="survivor [DRYRUN]",
+    summary="Used by raftkv recover: check a survivor of another shard, which has lost its quorum, and fence off that "
+    "shard's old members.",
+)
+async def shards_recover(context: ServerContext, argv: Argv) -> Reply:
+    try:
+        survivor = msgpack.decode(argv[2], type=Survivor)
+    except (DecodeError, UnicodeDecodeError, RecursionError):
+        raise CommandError("the survivor's state cannot be read; use raftkv recover of this release") from None
+    shards, dry_run = context.node.shards, _options(argv[3:])["dry_run"]
+    return encode_msgpack(await shards.spawn(shards.control.replacement.run(survivor, dry_run=dry_run)))
 
 
 declare_help("RAFT.SHARDS", "raft", _SINCE)

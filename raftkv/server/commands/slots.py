@@ -57,6 +57,7 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
             b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
         }
         | ({b"placed": [[*pair] for pair in placed]} if placed else {})
+        | ({b"recovered": view.directory.revision} if view.directory.abandoned else {})
         | ({b"spread": 1} if is_spread else {})
     )
 

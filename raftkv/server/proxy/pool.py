@@ -186,6 +186,7 @@ class Pool:
             connect_in_process(upstream, upstream.far_end)
         else:
             request |= {"shard": node.shards.identity(destination.shard), "run_id": node.run_id}
+            request["sender"] = node.shards.sender
             request[PROXY_KEY] = node.shards.number, node.settings.node_id
             upstream.target, upstream.writer = target, await self._dial(target, request, patience_s)
             upstream.writer.transport.set_protocol(upstream)

@@ -77,6 +77,8 @@ def accept_upstream(
     """Return the connection for a proxy. Raises RaftKVError to refuse it, which the proxy could later take for a reply."""
     # The proxies of releases before cluster version 10 name neither the shard nor their run id.
     node.shards.check_identity(ShardIdentity(*request["shard"]) if "shard" in request else None)
+    if "sender" in request and node.shards.control.view.is_abandoned(*request["sender"]):
+        raise RaftKVError("raftkv recover has replaced this proxy's shard with a new group; use another node")
     if node.clients.count >= node.clients_max:
         raise BusyError("it has reached maxclients")
     shard, node_id = request.get(PROXY_KEY, (0, ""))

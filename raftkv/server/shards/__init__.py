@@ -6,6 +6,7 @@ control         connects the parts below, none of which does I/O, so the simulat
 view, gossip    the members, leaders and slots of all shards, and how they spread
 rpc, messages   calls between shards
 identity        checks that this node is in the shard that a caller expects
+replacement     lets a survivor take the place of a shard that has lost its quorum
 administration  checks and plans an operator's changes, with ``planner`` and ``sizes``
 autopilot       starts plans by itself, as ``balancing`` decides from ``sizes`` and ``load``
 coordinator     takes a plan through its stages

@@ -31,6 +31,7 @@ from raftkv.server.shards.messages import (
 )
 from raftkv.server.shards.mover import Mover, outstanding
 from raftkv.server.shards.placer import Placer
+from raftkv.server.shards.replacement import Replacement
 from raftkv.server.shards.replica import GroupStatus, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
 from raftkv.server.shards.sizes import total_size
@@ -91,6 +92,7 @@ class ShardControl:
         self.coordinator = Coordinator(replica, view, rpc, self.participant.queue)
         self.placer = Placer(replica, view, rpc, self.gossip, self.participant.queue)
         self.administration = Administration(replica, rpc, self.gossip, self.placer, self.eventual_moves)
+        self.replacement = Replacement(replica, view, rpc)
         self.load = LoadMeter(replica, rpc, self.mover)
         self.balancer = Balancer(replica, view, rpc, self.administration)
         self.spreader = LeaderSpreader(replica, view, rpc)

@@ -6,6 +6,8 @@ the same backup once more has both, and differs in its incarnation.
 
 A group whose disks all went back in time has all three. It harms the others if it has forgotten a move, and the epochs
 reveal that: a slot's new epoch is announced only after the source has committed ``Give`` and the target ``Take``.
+
+A group that a recovery has abandoned learns that when another shard refuses its call, and passes it on in the same way.
 """
 
 from __future__ import annotations
@@ -26,6 +28,11 @@ from raftkv.server.shards.replica import Replica
 _REMEDY: Final = (
     "restart the shard's nodes with their original data directories, or recover the cluster "
     "(docs/runbooks/quorum-loss.md)"
+)
+
+ABANDONED: Final = (
+    "raftkv recover has replaced this node's shard with a new group; stop this node, move its data directory aside and "
+    "add it again (docs/runbooks/quorum-loss.md)"
 )
 
 
@@ -53,14 +60,29 @@ class IdentityCheck:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self.replaced: ShardIdentity | LostMove | None = None
-        """The shard whose place this group has taken, or the move that it has lost, according to another shard."""
+        self.replaced: ShardIdentity | LostMove | str | None = None
+        """The shard whose place this group has taken, or the move that it has lost, according to another shard. A
+        string is this group's cluster id, once a recovery has abandoned it.
+        """
         self.on_replaced: Callable[[], None] = lambda: None
         """Called when :attr:`replaced` has changed."""
         self._is_confirming = False
 
+    @property
+    def is_abandoned(self) -> bool:
+        return isinstance(self.replaced, str) and self.replaced == self._replica.status().cluster_id
+
+    def abandon(self) -> None:
+        """Stop serving for good."""
+        if not self.is_abandoned:
+            self.replaced = self._replica.status().cluster_id
+            self.on_replaced()
+            self._replica.log.error("shard has lost its data", shard=self._replica.state.number, reason=ABANDONED)
+
     def refusal(self, expected: ShardIdentity, *, needs_data: bool = True) -> str:
         """Return why this node cannot answer for ``expected``, as a phrase to follow its name, or an empty string."""
+        if self.is_abandoned:
+            return f"refuses, because {ABANDONED}"
         state, name = self._replica.state, f"shard {expected.number} of this cluster"
         if (state.directory.id, state.directory_number) != (expected.directory_id, expected.number):
             problem = f"is not in {name}"
@@ -90,6 +112,8 @@ class IdentityCheck:
                 f"this shard's disks went back in time, and it has lost a move of slot {lost.slot} to shard "
                 f"{lost.shard}; {_REMEDY}"
             )
+        if isinstance(lost, str):
+            return ABANDONED if self.is_abandoned else ""
         if lost is None or not self._replaces(lost):
             return ""
         return f"the other shards know this node as part of shard {lost.number}, whose data it lacks; {_REMEDY}"
@@ -132,7 +156,7 @@ class IdentityCheck:
 
     def _confirm(self, expected: ShardIdentity, _now_ms: int, error: RaftKVError | None) -> None:
         self._is_confirming = False
-        if error is None and self._replaces(expected):
+        if error is None and self._replaces(expected) and not self.is_abandoned:
             self.replaced = expected
             self.on_replaced()
             self._replica.log.error("shard has lost its data", shard=expected.number, remedy=_REMEDY)

@@ -18,7 +18,7 @@ from raftkv.errors import BusyError, ForwardedError, NoLeaderError, RaftKVError,
 from raftkv.routing.delivery import Delivery, Failure, Next
 from raftkv.routing.members import Suspects
 from raftkv.serialization import encode_msgpack
-from raftkv.server.shards.identity import IdentityCheck, ShardIdentity
+from raftkv.server.shards.identity import ABANDONED, IdentityCheck, ShardIdentity
 from raftkv.server.shards.messages import Method, Q, R
 from raftkv.server.shards.replica import Replica, Send
 from raftkv.server.shards.slow_calls import SlowCalls
@@ -29,6 +29,7 @@ TIMEOUT_S: Final = 2.0
 SERVING_MAX: Final = 4096
 """The maximum number of requests that a node works on at once. Further requests are refused."""
 _UNSUPPORTED: Final = "does not support"
+_FENCED: Final = "FENCED"
 _WHO_LEADS: Final = Method[None, None]("who leads", None, None)
 """A release without this method also names the leader, beside its error."""
 
@@ -42,6 +43,8 @@ class _Request(msgspec.Struct, array_like=True):
     body: msgspec.Raw
     identity: ShardIdentity | None = None
     """The recipient in full. Releases before cluster version 10 neither send nor read it."""
+    sender: tuple[int, str] | None = None
+    """The caller's shard and cluster id. Releases before cluster version 11 neither send nor read it."""
 
 
 class _Response(msgspec.Struct, array_like=True):
@@ -61,11 +64,6 @@ def is_unsupported(error: RaftKVError) -> bool:
 
 
 _decoder_for: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = cache(msgspec.msgpack.Decoder)
-
-
-def _encode(method: Method[Q, R], recipient: ShardIdentity | None, request: Q) -> bytes:
-    body = msgspec.Raw(encode_msgpack(request))
-    return encode_msgpack(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
 
 
 def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
@@ -110,6 +108,15 @@ class Rpc:
         name = f"cluster '{targets[0].cluster_id}'" if targets else "the cluster"
         return await self._call(name, targets, None, method, request, timeout_s, self._replica.send)
 
+    @property
+    def sender(self) -> tuple[int, str]:
+        """How this node's group names itself to other shards."""
+        return self._replica.state.number or 0, self._replica.status().cluster_id
+
+    def _encode(self, method: Method[Q, R], recipient: ShardIdentity | None, request: Q) -> bytes:
+        body, short = msgspec.Raw(encode_msgpack(request)), None if recipient is None else recipient[:2]
+        return encode_msgpack(_Request(method.name, short, body, recipient, self.sender))
+
     async def _call(
         self,
         name: str,
@@ -120,7 +127,7 @@ class Rpc:
         timeout_s: float,
         send: Send,
     ) -> R:
-        clock, data = self._replica.clock, _encode(method, recipient, request)
+        clock, data = self._replica.clock, self._encode(method, recipient, request)
         deadline = clock.monotonic() + timeout_s
         untried = self.unreachable.put_last(targets, lambda target: target.node_id)
         problems: dict[str, str] = {}
@@ -154,7 +161,7 @@ class Rpc:
 
     async def _is_followed(self, shard: int, leader: TunnelTarget) -> bool:
         """Return whether another member of a shard names this leader."""
-        data = _encode(_WHO_LEADS, self._view.identity(shard), None)
+        data = self._encode(_WHO_LEADS, self._view.identity(shard), None)
         for other in self.unreachable.put_last(self._view.targets(shard), lambda target: target.node_id):
             if other.node_id != leader.node_id:
                 with suppress(RaftKVError):
@@ -175,6 +182,9 @@ class Rpc:
                 raise
             self.unreachable.discard(target.node_id)
         response: _Response = _decode(reply, _Response)
+        if response.error is not None and response.error[0] == _FENCED:
+            self.identity.abandon()
+            raise NoLeaderError(ABANDONED)
         return response
 
     # ------------------------------------------------------------ serving
@@ -192,6 +202,8 @@ class Rpc:
         """Handle a request from another node, and pass the response to ``reply``."""
         try:
             request: _Request = _decode(data, _Request)
+            if self._is_fenced(request):
+                raise RaftKVError(ABANDONED, code=_FENCED)
             if request.method not in self._handlers:
                 raise RaftKVError(f"{self._replica.status().node_id} {_UNSUPPORTED} '{request.method}'; upgrade it")
             method, handler = self._handlers[request.method]
@@ -211,6 +223,13 @@ class Rpc:
         else:
             self._serving += 1
             handler(body, partial(self._served, reply))
+
+    def _is_fenced(self, request: _Request) -> bool:
+        if request.sender is None or request.recipient is None or request.recipient[0] != self._view.directory.id:
+            return False
+        return self._view.is_abandoned(*request.sender) or (
+            self.identity.is_abandoned and request.sender == self.sender
+        )
 
     def _served(self, reply: Callable[[bytes], None], result: object, error: RaftKVError | None) -> None:
         self._serving -= 1

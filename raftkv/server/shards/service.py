@@ -97,6 +97,11 @@ class Shards:
         """Return what a node must be in order to answer for a shard."""
         return self._view.identity(shard)
 
+    @property
+    def sender(self) -> tuple[int, str]:
+        """See :attr:`Rpc.sender`."""
+        return self.control.rpc.sender
+
     def check_identity(self, expected: ShardIdentity | None) -> None:
         """Raise RaftKVError unless this node is in the ``expected`` shard, or in any shard if that is None."""
         if expected is None:
@@ -236,7 +241,7 @@ class ShardService(Shards, Component):
         self.transport: TunnelTransport = TunnelTransport(raft.links.tunnels, control.rpc.serve)
         with suppress(FileNotFoundError, msgspec.DecodeError):
             saved = (settings.data_dir / REPLACED_FILE).read_bytes()
-            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | None)
+            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | str | None)
         control.rpc.identity.on_replaced = self._save_replaced
         self._client_memory = control.transactions.allowances.memory = clients.memory
         control.transactions.allowances.when_room = clients.spool.when_room

@@ -76,6 +76,10 @@ class ClusterView:
         listed = self.identity(self._replica.state.number or 0).incarnation
         return bool(listed) and listed != self._replica.status().incarnation
 
+    def is_abandoned(self, number: int, cluster_id: str) -> bool:
+        """Return whether a recovery has put another group in the place of this one."""
+        return (number, cluster_id) in (self._directory.abandoned or ())
+
     def owner(self, slot: int) -> int:
         """Return the shard to send a slot's requests to. A source remains that shard until its move is closed."""
         state, hints = self._replica.state, self._hints
@@ -180,7 +184,11 @@ class ClusterView:
             if len(self._directories) > DIRECTORIES_MAX:
                 del self._directories[next(iter(self._directories))]
             self._advance()
-            self._shards = {shard.number: shard for shard in directory.shards}
+            before, self._shards = self._shards, {shard.number: shard for shard in directory.shards}
+            for shard in directory.shards:
+                if before.get(shard.number, shard).cluster_id != shard.cluster_id:  # a survivor may have a lower term
+                    for known in self._statuses, self._status_serials, self.reports:
+                        known.pop(shard.number, None)
 
     def learn_status(self, status: ShardStatus) -> None:
         known, now = self._statuses.get(status.number), self._replica.clock.monotonic()

@@ -88,7 +88,7 @@ LEAST_ROLE = {
         plugin.delete plugin.load raft.abort raft.past raft.quarantine|clear raft.repair raft.secrets raft.verify
         raft.autopilot|members raft.autopilot|off raft.autopilot|restart raft.backup|pause
         raft.backup|hold raft.shards|add raft.shards|cancel raft.shards|move raft.shards|rebalance raft.shards|remove
-        raft.shards|autopilot raft.shards|eventual raft.shards|place raft.shards|unplace
+        raft.shards|autopilot raft.shards|eventual raft.shards|place raft.shards|recover raft.shards|unplace
     """,
 }
 """The least privileged role that may run each command. Roles listed later may run it too."""

@@ -80,7 +80,7 @@ def test_a_backup_during_a_rebalance_and_the_directories_of_survivors_restore_to
     restore_and_check(backup, tmp_path / "from-backup", b"first")
 
     survivors = [shard.members[0].data for shard in sharded.shards]
-    force = ["--force-new-cluster", "--yes-i-accept-data-loss"]
+    force = ["--force-new-cluster", "--yes-i-accept-data-loss", "-p", sharded[0].ports[0]]
     assert "belongs to shard 1" in run("recover", "--data", survivors[1], *force, code=2)
     assert "shard 1 has no source" in run("backup", "combine", "-o", tmp_path / "combined", survivors[0], code=1)
     run("backup", "combine", "-o", tmp_path / "combined", *survivors)

@@ -13,8 +13,14 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
+from persistence.files import OsFiles
 from raftkv.admin import endpoint, shards
 from raftkv.cli.app import app
+from raftkv.machine.batch import encode_group, header
+from raftkv.machine.shards.directory import Directory
+from raftkv.machine.shards.orders import Enlist, order_group
+from raftkv.versions import LATEST
+from tests.unit.offline.test_recover import build, member_entries
 
 TLS = {"--tls", "--cacert", "--cert", "--key", "--insecure"}
 SHARED = {"--address", "--host", "-h", "--port", "-p", "--user", "--pass", "-a", "--timeout", *TLS}
@@ -26,6 +32,7 @@ ARGUMENTS = {
     "ctl": "get k",
     "backup": "-o out",
     "import": "in.rdb",
+    "recover": "--data survivor --force-new-cluster",
     "rollback": "--to-index 1 --prefix k",
     "shards add": "{address}",
     "shards autopilot": "on",
@@ -100,6 +107,10 @@ def test_a_failure_is_one_line(name, options, explanation, ports, tmp_path, monk
     monkeypatch.chdir(tmp_path)
     (tmp_path / "in.rdb").write_bytes(b"REDIS0004\xff")
     required = " ".join("x" for param in COMMANDS[name].params if param.required)
+    code = 1
+    if name == "recover":  # it connects only for a member of a shard, and all its refusals have code 2
+        code, enlist = 2, header(1, LATEST) + encode_group(order_group(Enlist(1, Directory())))
+        build(OsFiles(), str(tmp_path / "survivor"), entries=[*member_entries(last=2), (3, 3, enlist)])
     # `shards add` first connects to its argument, which therefore gets the same fault. Its parser refuses a..b,
     # but a label of 64 characters also fails before any DNS query.
     address = ("a" * 64 + ":" if "a..b" in options else "127.0.0.1:") + re.search(r"\{\w+\}", options)[0].format(
@@ -109,7 +120,7 @@ def test_a_failure_is_one_line(name, options, explanation, ports, tmp_path, monk
     with pytest.raises(SystemExit) as ended:
         ROOT.main([*name.split(), *words])
     out, err = capsys.readouterr()
-    assert (ended.value.code, out, err.count("\n")) == (1, "", 1), err
+    assert (ended.value.code, out, err.count("\n")) == (code, "", 1), err
     assert err.startswith(f"raftkv {name.split()[0]}: ")
     assert explanation in err
 

@@ -48,3 +48,11 @@ def test_the_client_follows_shard_0_into_a_restored_cluster(policy):
     assert policy.check_handshake("b:2", [{}, status(1, b"restored", b"two")])
     with pytest.raises(ConnectionLostError, match="another sharded cluster"):
         policy.check_handshake("b:2", [{}, status(1)])
+
+
+def test_the_client_follows_a_recovered_shard_and_never_returns_to_its_old_members(policy):
+    policy.topology.load("a:1", MAP | {b"incarnations": [[1, b"two"]], b"recovered": 9})
+    policy.topology.load("a:1", MAP | {b"incarnations": [[1, b"one"]], b"recovered": 8})
+    policy.check_handshake("b:2", [{}, status(1, incarnation=b"two")])
+    with pytest.raises(ConnectionLostError, match="another incarnation"):
+        policy.check_handshake("b:2", [{}, status(1)])

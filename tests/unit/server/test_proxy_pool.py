@@ -50,6 +50,7 @@ class Node:
             number=0,
             register=lambda *_: None,
             shards=list,
+            sender=(0, "cluster"),
             identity=str,
             targets=lambda _shard: [LEADER, FOLLOWER],
             call_node=self._call,
