@@ -7,7 +7,7 @@ resumes. A leader that cannot commit because its disk is stalled leaves committi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 from raftkv.consensus.core import Core
@@ -40,10 +40,11 @@ class LeadershipTransfer:
         self._timeout_now_sent_at = -1e9
         self._waiting: list[Done] = []
 
-    def best_successor(self) -> str:
+    def best_successor(self, among: Iterable[str] | None = None) -> str:
         """Return the reachable voter with the highest rank, and then match index, or an empty string if there is none."""
         progress = self._replication.progress
-        alive = [peer for peer in self._core.peers if peer in progress and self._replication.is_alive(peer)]
+        voters = self._core.peers if among is None else [peer for peer in among if peer in self._core.peers]
+        alive = [peer for peer in voters if peer in progress and self._replication.is_alive(peer)]
         return max(alive, key=lambda peer: (self.rank(peer), progress[peer].match_index, peer), default="")
 
     def start(self, target: str, done: Done, *, committed: bool = True) -> None:

@@ -42,7 +42,7 @@ FAILURES_MAX: Final = 6
 PROBATION_S: Final = 600.0
 """Losing leadership within this time is a failure. Leading for longer clears a member's failures."""
 AFTER_STALL_S: Final = 60.0
-"""How long a member counts as unhealthy after its disk has stalled. A follower's idle disk proves little."""
+"""How long a member counts as unhealthy after its disk has stalled or been slow. A follower's idle disk proves little."""
 MISSES_MAX: Final = 3
 """A member is reported as lagging once it has been behind in this many reports in a row."""
 
@@ -223,6 +223,11 @@ class Placement:
         is_behind = peer.misses >= MISSES_MAX or (strict and (not peer.keeps_up or peer.health == CUT_OFF))
         return most_serious([peer.problem, "lagging"]) if is_behind else peer.problem
 
+    def has_stalled(self, name: str) -> bool:
+        """Return whether a peer reports that its disk has recently stalled or been slow."""
+        health = self._peers.get(name, _UNKNOWN).health
+        return health in {STALLED, KINDS["stalled"].code} or bool(health & ALSO_STALLED)
+
     def is_silent(self, name: str) -> bool:
         """Return whether there is no recent report from a peer whose release sends them."""
         return self.understands(name) and not self._is_fresh(self._peers.get(name, _UNKNOWN))
@@ -281,7 +286,7 @@ class Placement:
         core = self._core
         now = core.monotonic()
         self._track_leader()
-        if self._stall.stalled or self._stall.apply_stalled:
+        if self._stall.stalled or self._stall.apply_stalled or self._stall.slow_disk.is_slow:
             self._stalled_until = now + AFTER_STALL_S
         health = self._own_health(now)
         if now >= self._report_due or health != self._health:

@@ -208,6 +208,11 @@ class Replication:
         self.leaving = tuple(item for item in self.leaving if item != peer)
         self.on_left()
 
+    def voters_with(self, index: int) -> tuple[str, ...]:
+        """Return the other voters that have acknowledged the log up to ``index``."""
+        progress = self.progress
+        return tuple(peer for peer in self._core.peers if peer in progress and progress[peer].match_index >= index)
+
     def is_alive(self, peer: str) -> bool:
         """Return whether ``peer`` has sent something within the minimum election timeout, and this node's link to
         ``peer`` is up.

@@ -1,4 +1,4 @@
-"""Transfers leadership away from a node whose disk has stalled.
+"""Transfers leadership away from a node whose disk has stalled or is slow.
 
 A leader commits only entries that are durable locally (:mod:`raftkv.consensus.durability`), so a stalled disk blocks
 the whole cluster, while heartbeats, which need no disk, prevent an election. A leader whose writes have waited for
@@ -10,7 +10,8 @@ drops every message that would change either, and does not campaign. Dropping me
 responsive, soon reports that it has no leader, and rejoins with the first heartbeat after the disk recovers.
 
 A leader whose apply has waited that long for the disk tier transfers leadership too: it commits entries, but can reply
-to none. Its log works, so it drops no messages.
+to none. Its log works, so it drops no messages. The same holds for a leader whose disk works, but much more slowly than
+those of the others (:mod:`raftkv.consensus.slow_disk`).
 
 Caveats. A node with nothing to write does not notice a stall. A node that must vote, take over or adopt a new term
 during the first ``stall_s`` blocks until the disk responds.
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.heartbeat import LATE_HEARTBEATS
+from raftkv.consensus.slow_disk import SlowDiskDetector
 from raftkv.consensus.transport.messages import (
     PreVote,
     PreVoteGranted,
@@ -56,6 +58,7 @@ class StallGuard:
         self._core = core
         self._replication = replication
         self._transfer = transfer
+        self.slow_disk = SlowDiskDetector(core, replication)
         self.stalled = False
         self.waits_s = 0.0
         """How long the tracked write has been observed waiting to become durable."""
@@ -87,28 +90,33 @@ class StallGuard:
         self.apply_stalled = 0.0 < core.timing.stall_s <= self._apply_waits_s
 
     def tick(self) -> None:
-        """If this node is the leader and its disk has stalled, transfer leadership. The successor must be a voter that
-        already holds the log entries that this node is still waiting to sync.
+        """If this node is the leader and its disk has stalled or is slow, transfer leadership to a voter that has
+        acknowledged the entries for which this node had to wait.
 
         No transfer starts within ``COOLDOWN_S`` of becoming leader or of the previous attempt.
         """
         core = self._core
+        self.slow_disk.tick()
         if core.engine.is_held and core.applied != self._held_index:
             self._held_index, self._apply_waits_s = core.applied, 0.0
         now, leads = core.monotonic(), core.is_leader
         if leads and not self._was_leader:
             self._not_before = now + COOLDOWN_S
         self._was_leader = leads
-        if not (leads and (self.stalled or self.apply_stalled)) or self._transfer.target or now < self._not_before:
+        if not leads or self._transfer.target or now < self._not_before:
             return
-        self._not_before = now + COOLDOWN_S
-        progress = self._replication.progress
-        successor = self._transfer.best_successor()
-        if not successor or (self.stalled and progress[successor].match_index < self._stalled_index):
-            core.count("stalled_without_successor")
-            return
-        core.count("stalled_hand_overs")
-        self._transfer.start(successor, ignore, committed=not self.stalled)
+        if self.stalled or self.apply_stalled:
+            holders = self._replication.voters_with(self._stalled_index if self.stalled else 0)
+            self._hand_over(holders, committed=not self.stalled)
+        elif healthy := tuple(peer for peer in self.slow_disk.faster_voters if self._transfer.rank(peer) >= 0):
+            self._hand_over(healthy, committed=False)  # its own syncs could outlast the transfer's deadline
+
+    def _hand_over(self, candidates: tuple[str, ...], *, committed: bool) -> None:
+        self._not_before = self._core.monotonic() + COOLDOWN_S
+        successor = self._transfer.best_successor(candidates)
+        self._core.count("stalled_hand_overs" if successor else "stalled_without_successor")
+        if successor:
+            self._transfer.start(successor, ignore, committed=committed)
 
     def must_drop(self, message: Any) -> bool:
         """Return whether ``message`` must be dropped while the disk is stalled."""

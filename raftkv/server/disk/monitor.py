@@ -56,7 +56,7 @@ class DiskMonitor(Component):
         self._submit = submit
         self._alarms_changed = alarms_changed
         self._alarms: tuple[Alarm, ...] = ()
-        self._stalled = self._apply_stalled = False
+        self._stalled = self._apply_stalled = self._is_slow = False
         self._space_alarms = SpaceAlarmPolicy(
             settings.node_id, reserve, lambda: machine.alarms, self._propose, self._shortage
         )
@@ -163,6 +163,9 @@ class DiskMonitor(Component):
                 )
             else:
                 self._log.warning("the tier's disk is responding again")
+        was_slow, self._is_slow = self._is_slow, stall.slow_disk.is_slow
+        if self._is_slow and not was_slow:
+            self._log.warning("the disk is much slower than those of the other voters, so this node avoids leading")
         self.state.slow_syncs = self._metrics.slow_syncs.total
         news = self._metrics.slow_syncs.take_report(self._clock.monotonic())
         if news is not None:

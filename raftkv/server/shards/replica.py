@@ -103,6 +103,10 @@ class Replica:
     """Returns how much more data fits under ``maxmemory``, or None if there is no limit or room can be made."""
     memory: Callable[[], Memory] = Memory
     transfer_leadership: TransferLeadership = _no_transfer
+    has_stalled: Callable[[str], bool] = lambda _node_id: False
+    """Returns whether another member's disk has recently stalled or been slow."""
+    host_ms: Callable[[], int | None] = lambda: None
+    """Returns the host's wall clock, if that can differ from ``clock``."""
     round_trip_s: Callable[[], float] = lambda: 0.0
     """Returns the network's round-trip time to a majority of this shard."""
     run_blocking: Callable[[Callable[[], object], Done], None] = _run_here

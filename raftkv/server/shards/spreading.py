@@ -84,4 +84,7 @@ class LeaderSpreader:
             self._replica.log.warning("leadership was not transferred", shard=shard, reason=error.message)
 
     def _serve_lead(self, node_id: str, done: Done) -> None:
-        self._replica.transfer_leadership(node_id, partial(done, None))
+        if self._replica.has_stalled(node_id):
+            done(None, RaftKVError(f"the disk of {node_id} has recently stalled or been slow"))
+        else:
+            self._replica.transfer_leadership(node_id, partial(done, None))

@@ -70,6 +70,20 @@ def test_leader_with_a_stalled_disk_transfers_leadership_once(slowable):
     print(describe(check_load(cluster, load)))
 
 
+def test_leader_with_a_slow_disk_transfers_leadership(slowable):
+    """Each fsync on one node takes 0.8 s, so no write waits for disk_stall_ms."""
+    cluster, disk, load = slowable(1)
+    node = cluster.members[0].node_id
+    with cluster.connect(cluster.leader()) as client:
+        assert client.call(b"RAFT.TRANSFER", node.encode()) == "OK"
+    wait_until(lambda: leader_and_term(cluster, 1)[0] == node, "the node leads")
+    disk.inject("slow-sync 0.8")
+    wait_until(lambda: leader_and_term(cluster, 1)[0] != node, "another leads", 120.0)
+    load.wait_acknowledged(50, 60.0)
+    disk.heal()
+    print(describe(check_load(cluster, load)))
+
+
 @both_paces
 def test_uniformly_slow_disks_cause_no_leader_change(slowable):
     """Each sync takes half a second."""

@@ -35,6 +35,8 @@ class Node:
                 log=SimpleNamespace(info=world.record, warning=world.record, error=world.record),
                 run_id=f"{group.cluster_id}/{node_id}/{world.now}".encode(),
                 free_bytes=lambda: group.free_bytes,
+                has_stalled=lambda node_id: node_id in group.stalled,
+                host_ms=group.host_ms,
                 memory=lambda: group.memory,
                 transfer_leadership=lambda target, done: (group.elect(target), done(None)),
             )
@@ -53,6 +55,9 @@ class RaftGroup:
         self.world, self.index, self.cluster_id = world, index, f"c{index}"
         self.machine, self.term, self.skew_ms, self.free_bytes, self.version = StateMachine(), 1, 0, None, LATEST
         self.incarnation, self.memory = "", Memory()
+        self.stalled = set()
+        self.ahead_ms = 0
+        """How far the shard's time is ahead of its hosts' clocks."""
         self.after_order = lambda order: None
         ids = [f"{prefix or f's{index}'}-n{at}" for at in range(size)]
         self.leader = ids[0]
@@ -63,6 +68,9 @@ class RaftGroup:
         return self.machine.shards
 
     def wall_ms(self):
+        return self.host_ms() + self.ahead_ms
+
+    def host_ms(self):
         return 1_000_000 + int(1000 * self.world.now) + self.skew_ms
 
     def members(self):

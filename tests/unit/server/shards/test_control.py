@@ -254,7 +254,7 @@ class TestFailures:
         world.change(MoveSlots(0, 9, 1))
         world.wait(5)
         assert "the clock of shard 1 is 1.5 s ahead" in world.status()["last_error"]
-        assert "never goes back, and needs about 2 min to return" in world.status()["last_error"]
+        assert "Synchronize the clocks of all hosts" in world.status()["last_error"]
         assert not any(isinstance(order, orders.Freeze) for _, order in seen)
         assert world.slots() == [8192, 8192]
         world[0].skew_ms = 1500
@@ -436,6 +436,13 @@ class TestSpreading:
 
         shards = [ShardView(shard, "active", f"c{shard}", f"s{shard}-n0", members(shard)) for shard in (0, 1)]
         assert spreading.choose_transfer(shards, {0, 1}) == chosen
+
+    def test_a_member_with_a_slow_disk_is_not_made_the_leader(self):
+        world = World(shards=2, size=3)
+        for group in world.groups:
+            group.stalled = {node.node_id for node in group.nodes[1:]}
+        world.wait(2 * spreading.SETTLED_S)
+        assert [group.term for group in world.groups] == [1, 1]
 
     def test_a_leader_that_an_operator_chose_stays(self):
         world = World(shards=2, size=3)
