@@ -120,7 +120,7 @@ class ShardedTarget(Target):
         return LocalCluster.execute(*self._nodes[node], *args)
 
     def heal(self) -> None:
-        # A shard's time follows a large jump and never goes back. No slot would move until the others catch up.
+        # A shard's time follows a large jump and never goes back. Transactions across shards need equal times.
         ahead_s = max(shard.furthest_jump_s for shard in self.shards)
         for shard in self.shards:
             shard.clock_offset_s = ahead_s

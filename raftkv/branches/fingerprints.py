@@ -16,7 +16,7 @@ import msgspec
 from raftkv.rules import versioned
 from raftkv.store.cold import RECORD_BYTES_MAX, is_cold, value_digest
 from raftkv.store.digest import has_summed_digests
-from raftkv.store.expiring_hash import ExpiringHash
+from raftkv.store.expiring_hash import ExpiringHash, shifted_deadline
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.hashes import HASH
@@ -65,6 +65,15 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
             return None
         packed = _pack_hash(keyspace, value) if type(value) is ExpiringHash else b""
         return cls(found.type_number, found.digest, expires_ms, packed)
+
+    def shifted(self, shift_ms: int) -> KeptFingerprint:
+        """Return the fingerprint of the same value with ``shift_ms`` added to its deadlines."""
+        digest, packed = self.digest, self.expiring_hash
+        if packed and shift_ms:
+            value = (kept := EXPIRING_HASH.unpack(packed)).shifted(shift_ms)
+            digest, packed = value_digest(value) if value_digest(kept) == digest else digest, EXPIRING_HASH.pack(value)
+        expires_ms = self.expires_ms and shifted_deadline(self.expires_ms, shift_ms)
+        return KeptFingerprint(self.type_number, digest, expires_ms, packed)
 
     def current(self, keyspace: Keyspace) -> Fingerprint | None:
         """Return the fingerprint that the key would have now if no command had changed it."""

@@ -203,10 +203,10 @@ class Branches(Extension):
     def slot_bytes(self, slot: int, /) -> int:
         return ROW_BYTES * sum([len(branch.base.rows_in(slot)) for branch in self.by_name.values()])
 
-    def pack_slots(self, slots: range, /) -> Iterator[bytes]:
+    def pack_slots(self, slots: range, shift_ms: int, /) -> Iterator[bytes]:
         records = [MovedRows(slots[0], slots[-1], self.headers())]
         for header, base in self.by_name.values():
-            batches = _in_batches(base.moving_with(slots))
+            batches = _in_batches([(key, kept and kept.shifted(shift_ms)) for key, kept in base.moving_with(slots)])
             records += [MovedRows(slots[0], slots[-1], [], header.database, rows) for rows in batches]
         return map(encode_msgpack, records)
 

@@ -20,10 +20,11 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError, LimitError
-from raftkv.history.moves import MovedVersions, check_versions, decode_moved, pack_versions
+from raftkv.history.moves import MovedVersions, check_versions, decode_moved, limit_to_present, pack_versions
 from raftkv.history.rule import Rule, RuleHeader
 from raftkv.history.versions import SHARD_INDEX_MIN, Natural, Recorder, Version, in_batches, shard_index
 from raftkv.serialization import encode_msgpack
+from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.placement import Placement
@@ -244,8 +245,8 @@ class History(Extension):
     def slot_bytes(self, slot: int, /) -> int:
         return sum([rule.slot_bytes()[slot] for _, rule in self._placed_rules()])
 
-    def pack_slots(self, slots: range, /) -> Iterator[bytes]:
-        return pack_versions(self._placed_rules(), slots)
+    def pack_slots(self, slots: range, shift_ms: int, /) -> Iterator[bytes]:
+        return pack_versions(self._placed_rules(), slots, shift_ms)
 
     @classmethod
     def check_slots(cls, record: bytes, slots: range, placement: Placement, /) -> None:
@@ -253,12 +254,21 @@ class History(Extension):
 
     def install_slots(self, records: Sequence[bytes], /) -> None:
         by_rule: dict[tuple[int, bytes], list[MovedVersions]] = {}
-        for moved in map(decode_moved, records):
+        arrived = [*map(decode_moved, records)]
+        if is_shifted := any(moved.shift_ms for moved in arrived):
+            limit_to_present(arrived, self.keyspace.now_ms, self.newest_index)
+        for moved in arrived:
             by_rule.setdefault((moved.database, moved.prefix), []).append(moved)
         for number, rule in self._all:
             if found := by_rule.get((number, rule.prefix)):
-                versions = (version for moved in found for version in moved.versions)
-                rule.adopt(self.keyspace.databases[number], found[0].oldest_index, found[0].oldest_ms, versions)
+                database, versions = (
+                    self.keyspace.databases[number],
+                    [item for moved in found for item in moved.versions],
+                )
+                rule.adopt(database, found[0].oldest_index, found[0].oldest_ms, versions)
+                for key in [version.key for version in versions] if is_shifted else ():
+                    if key in database.expiries or type(database.stored(key)) is ExpiringHash:
+                        rule.changed[key] = b"moved"  # its deadlines have changed
             elif rule.state != "overflow":
                 rule.restart()
 

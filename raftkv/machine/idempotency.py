@@ -186,11 +186,11 @@ class IdempotencyCache:
         heads = map(_HEAD.unpack_from, self.by_name.values())
         return max((stamp + window for _, _, stamp, window, place, _ in heads if place >= _FIRST_SLOT), default=0)
 
-    def records_in(self, slots: range) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the names and records of ``slots``. The cache may change between the items."""
+    def records_in(self, slots: range, shift_ms: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the names and records of ``slots``, with shifted times. The cache may change between the items."""
         for name in self._names_in(slots):
-            if (record := self.by_name.get(name)) is not None and _head(record).place - _FIRST_SLOT in slots:
-                yield name, record
+            if (record := self.by_name.get(name)) is not None and (head := _head(record)).place - _FIRST_SLOT in slots:
+                yield name, _HEAD.pack(*head._replace(stamp_ms=max(head.stamp_ms + shift_ms, 0))) + record[_HEAD.size :]
 
     def adopt(self, records: Iterable[tuple[bytes, bytes]], index: int) -> None:
         """Add records from another shard, whose log indexes mean nothing here, as results of the entry ``index``."""

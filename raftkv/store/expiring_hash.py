@@ -24,6 +24,11 @@ _SCANNED_MAX: Final = 16
 """Among this many deadlines, the earliest is found too quickly to be worth the memory of an integer."""
 
 
+def shifted_deadline(at_ms: int, shift_ms: int, latest_ms: int = (1 << 63) - 1) -> int:
+    """Return the deadline of a key or field on a shard whose time is ``shift_ms`` ahead."""
+    return max(1, min(at_ms + shift_ms, latest_ms))
+
+
 class _Deadlines(Mapping[bytes, int]):
     """A view of the scores of a sorted set as integers."""
 
@@ -90,6 +95,12 @@ class ExpiringHash(Journaled):
         copied = ExpiringHash(self.fields.copy(), {})
         copied._order = self._order.copy()
         return copied
+
+    def shifted(self, shift_ms: int) -> ExpiringHash:
+        """Return a hash that shares these fields, with ``shift_ms`` added to each deadline."""
+        deadlines = self.deadlines_for_walk().items()
+        shifted = {name: shifted_deadline(at_ms, shift_ms, DEADLINE_MAX_MS) for name, at_ms in deadlines}
+        return ExpiringHash(self.fields, shifted)
 
     def simplified(self) -> ExpiringHash | HashValue:
         """Return this hash, or its ``fields`` if no field has a deadline."""

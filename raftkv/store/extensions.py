@@ -110,8 +110,10 @@ class Extension(ABC):
         """Return about how much :meth:`pack_slots` yields for a slot. This must be cheap."""
         return 0
 
-    def pack_slots(self, _slots: range, /) -> Iterator[bytes]:
-        """Serialize the state that moves with frozen slots. Entries may be applied while the result is read."""
+    def pack_slots(self, _slots: range, _shift_ms: int, /) -> Iterator[bytes]:
+        """Serialize the state that moves with frozen slots, whose keys get ``shift_ms`` added to their deadlines.
+        Entries may be applied while the result is read.
+        """
         return iter(())
 
     @classmethod

@@ -58,11 +58,11 @@ def hold_moves(gate):
     """Keep a move frozen and staged while the file ``gate`` exists, and create ``gate.reached`` meanwhile."""
     give, is_held = Mover._give, Path(gate).exists
 
-    async def held(self, move, parts):
+    async def held(self, order):
         while is_held():
             Path(gate).with_suffix(".reached").touch()
             await self._replica.sleep(0.05)
-        await give(self, move, parts)
+        await give(self, order)
 
     inject(Mover, "_give", held)
 

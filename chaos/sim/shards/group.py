@@ -129,6 +129,7 @@ class ShardNode(SimMember):
             Replica(
                 machine=self.machine,
                 clock=self.serving.time,
+                host_ms=lambda: self.wall_ms() if self.group.shifts_deadlines else None,
                 call_later=self._while_alive(self.later),
                 submit=self._while_alive(self._submit),
                 read_barrier=self.read_barrier,
@@ -254,6 +255,9 @@ class _ShardChecker(InvariantChecker):
 
 class ShardGroup(Simulation):
     """The Raft group at ``position`` among the groups of a run, with its own network, operator and nemesis."""
+
+    shifts_deadlines = False
+    """Whether moves may shift deadlines. Most runs check that these stay exactly as they were written."""
 
     def __init__(self, world: Surroundings, position: int, profile: Profile, nodes: int) -> None:
         self._surroundings = world

@@ -1,6 +1,6 @@
 """Apply did not limit the cold values of a single command, so the client's node refused it before the log. The catalog had
 no settings. Blocking commands in several slots always ran as transactions, proxies gave no receipts, and
-scripts kept to their declared keys. The last shard stayed a shard, and analytics knew no spans.
+scripts kept to their declared keys. The last shard stayed a shard, and analytics knew no spans. Moves shifted no deadlines.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.commands import raft, shards, slots
 from raftkv.server.connections import across_slots
 from raftkv.server.proxy import BlockedAcrossSlots, blocking
-from raftkv.server.shards import coordinator
+from raftkv.server.shards import clocks, coordinator
 from raftkv.server.shards.transactions import probes
 from raftkv.server.writes import screening
 from raftkv.server.writes.screening import RETURNING_WRITES, without_refused
@@ -42,6 +42,7 @@ end"""
     control._has_settings,
     across_slots.can_reach_any_key,
     blocking._takes_receipts,
+    clocks.can_shift,
     coordinator.can_unshard,
     shards.can_report_spans,
     slots.orders_pipelines,

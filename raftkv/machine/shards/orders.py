@@ -29,6 +29,12 @@ class _Order(Struct, frozen=True, tag=True):
     pass
 
 
+class AdvanceTime(_Order, frozen=True):
+    """Raises the time of a group that is about to become a shard to that of shard 0. Only an empty group does so."""
+
+    stamp_ms: Timestamp
+
+
 class Enlist(_Order, frozen=True):
     """Makes this group a shard. Shard 0 owns every slot. Any other must be empty, and owns none."""
 
@@ -67,11 +73,13 @@ class Stage(_Order, frozen=True):
     data: bytes
 
 
-class Give(_Order, frozen=True):
+class Give(_Order, frozen=True, omit_defaults=True):
     """Commits a move, once the target has confirmed all its ``parts``. A move without keys stages one empty part."""
 
     move: Natural
     parts: Natural
+    shift_ms: Annotated[int, Meta(gt=-(1 << 47), lt=1 << 47)] = 0
+    """What was added to the staged deadlines. It is added to the time that ``Take`` carries too."""
 
 
 class Take(_Order, frozen=True):
@@ -116,7 +124,19 @@ class Reserve(_Order, frozen=True):
 
 
 Order: TypeAlias = (
-    Enlist | Unshard | Reserve | SetDirectory | Learn | Freeze | Stage | Give | Take | Abort | Discard | Done
+    AdvanceTime
+    | Enlist
+    | Unshard
+    | Reserve
+    | SetDirectory
+    | Learn
+    | Freeze
+    | Stage
+    | Give
+    | Take
+    | Abort
+    | Discard
+    | Done
 )
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 

@@ -268,7 +268,7 @@ class ShardState:
     # ------------------------------------------------------------ orders
     def apply(self, context: Context, args: Argv) -> Reply:
         order = orders.decode_order(args[0] if len(args) == 1 else b"")
-        if self.directory_number is None and not isinstance(order, orders.Enlist):
+        if self.directory_number is None and not isinstance(order, orders.AdvanceTime | orders.Enlist):
             raise CommandError("this cluster is not a shard")
         return self._apply_order(context, order)
 
@@ -276,6 +276,8 @@ class ShardState:
     def _apply_order(self, context: Context, order: orders.Order) -> Reply:
         result = context.index
         match order:
+            case orders.AdvanceTime():
+                self._advance_time(context.keyspace, order.stamp_ms)
             case orders.Enlist():
                 self._enlist(context.keyspace, order)
             case orders.Unshard():
@@ -302,6 +304,10 @@ class ShardState:
                 self._done(order)
         self._changed()
         return result
+
+    def _advance_time(self, keyspace: Keyspace, stamp_ms: int) -> None:
+        if self.directory_number is None and not any(database.size for database in keyspace.databases):
+            keyspace.now_ms = self._host.stamp_ms = max(self._host.stamp_ms, stamp_ms)
 
     def _enlist(self, keyspace: Keyspace, order: orders.Enlist) -> None:
         if (number := self.directory_number) is None:
@@ -423,7 +429,8 @@ class ShardState:
         self._check_deliveries(move)
         self._host.expired_keys += expire_slots(context.keyspace, move.slots, self._host.runner.report_removed)
         epoch = max(self.map.epochs[move.first : move.last + 1]) + 1
-        self.outgoing = replace(move, phase="given", epoch=epoch, stamp_ms=context.now_ms, parts=order.parts)
+        stamp_ms = max(context.now_ms + order.shift_ms, 0)
+        self.outgoing = replace(move, phase="given", epoch=epoch, stamp_ms=stamp_ms, parts=order.parts)
         self.map.assign(SlotRange(move.first, move.last, move.target, epoch))
         self._set_state(FOREIGN, move.first, move.last)
         self._hand_over(Handover(True, move.first, move.last, move.target, epoch))

@@ -21,6 +21,7 @@ from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
+from raftkv.store.expiring_hash import ExpiringHash, shifted_deadline
 from raftkv.store.extensions import EXTENSION_TYPES, extensions_of
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
@@ -119,13 +120,14 @@ def pack_slots(machine: SlotData, first: int, last: int) -> Iterator[bytes]:
     return (part.encode(part.read()) for part in unread_parts(machine, first, last))
 
 
-def unread_parts(machine: SlotData, first: int, last: int) -> Iterator[UnreadPart]:
+def unread_parts(machine: SlotData, first: int, last: int, shift_ms: int = 0) -> Iterator[UnreadPart]:
     """Yield the data of frozen slots in at least one part. Entries may be applied between the parts.
+    ``shift_ms`` is added to all deadlines.
 
     Raises CommandError if the state is being replaced meanwhile, since parts with missing keys must not be staged.
     """
     keyspace = machine.keyspace
-    parts = _parts(machine, range(first, last + 1))
+    parts = _parts(machine, range(first, last + 1), shift_ms)
     while keyspace is machine.keyspace and keyspace.slot_states is not None:
         if (part := next(parts, None)) is None:
             return
@@ -133,7 +135,7 @@ def unread_parts(machine: SlotData, first: int, last: int) -> Iterator[UnreadPar
     raise CommandError("this node's state was replaced while it packed the slots", code="TRYAGAIN")
 
 
-def _parts(machine: SlotData, slots: range) -> Iterator[UnreadPart]:
+def _parts(machine: SlotData, slots: range, shift_ms: int) -> Iterator[UnreadPart]:
     part, size, count = UnreadPart(), 0, 0
     for number, database in enumerate(machine.keyspace.databases):
         table = None
@@ -148,15 +150,17 @@ def _parts(machine: SlotData, slots: range) -> Iterator[UnreadPart]:
                     part.content.tables.append(table := _Table(number))
                 table.keys.append(key)
                 if key in database.expiries:
-                    table.deadlines[key] = database.expiries[key]
+                    table.deadlines[key] = shifted_deadline(database.expiries[key], shift_ms)
+                if shift_ms and type(value) is ExpiringHash:  # which is never cold
+                    value = value.shifted(shift_ms)
                 size, count = size + len(key) + part.add(table, value), count + 1
-    for name, record in machine.idempotency.records_in(slots):
+    for name, record in machine.idempotency.records_in(slots, shift_ms):
         if size >= PART_BYTES:
             yield part
             part, size = UnreadPart(), 0
         part.content.records[name] = record
         size += len(record)
-    for name, records in [(item.name, item.pack_slots(slots)) for item in extensions_of(machine.keyspace)]:
+    for name, records in [(item.name, item.pack_slots(slots, shift_ms)) for item in extensions_of(machine.keyspace)]:
         for record in records:
             if size >= PART_BYTES:
                 yield part

@@ -10,7 +10,7 @@ replacement     lets a survivor take the place of a shard that has lost its quor
 administration  checks and plans an operator's changes, with ``planner`` and ``sizes``
 autopilot       starts plans by itself, as ``balancing`` decides from ``sizes`` and ``load``
 coordinator     takes a plan through its stages
-mover           moves slots
+mover           moves slots, once ``clocks`` has compared the times of both shards
 eventual_moves  the part that the members play when slots with eventual keys move
 eventual_databases  creates and spreads eventual databases
 transactions    two-phase commit across slots and shards

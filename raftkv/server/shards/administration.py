@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.shards.directory import SHARDS_MAX, Autopilot, Directory, Shard, Transfer
-from raftkv.machine.shards.orders import Enlist, SetDirectory
+from raftkv.machine.shards.orders import AdvanceTime, Enlist, SetDirectory
 from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.state import veto_as_shard
+from raftkv.server.shards.clocks import find_shift, read_clocks
 from raftkv.server.shards.coordinator import GIVING_UP, listed_members, with_shard
 from raftkv.server.shards.eventual_moves import EventualMoves
 from raftkv.server.shards.gossip import Gossip, name_shard
@@ -27,6 +28,7 @@ from raftkv.server.shards.messages import (
     INSPECT,
     MEASURE,
     MEMORY,
+    ORDER,
     Add,
     Cancel,
     Candidate,
@@ -43,7 +45,6 @@ from raftkv.server.shards.messages import (
     SetAutopilot,
     Unplace,
 )
-from raftkv.server.shards.mover import check_clocks
 from raftkv.server.shards.placer import Placer, rule_named
 from raftkv.server.shards.planner import balance
 from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, memory_of, overfilled
@@ -207,8 +208,8 @@ class Administration:
         number = directory.shards[-1].number + 1
         if number >= SHARDS_MAX:
             raise CommandError(f"all {SHARDS_MAX} shard numbers have been used")
-        clock, target = self._replica.clock, TunnelTarget(change.cluster_id, change.node_id, change.peer_address)
-        before_ms = clock.wall_ms()
+        target = TunnelTarget(change.cluster_id, change.node_id, change.peer_address)
+        before = read_clocks(self._replica)
         try:
             candidate = await self._rpc.request_group([target], INSPECT, None)
         except RaftKVError as error:
@@ -223,7 +224,10 @@ class Administration:
             _check_may_place(name, candidate.cluster_version)
         if directory.spread:
             _check_may_spread(name, candidate.cluster_version)
-        check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
+        if (shift_ms := find_shift(self._replica, name, before, candidate)) > 0:
+            raise CommandError(f"the clocks of {name} were ahead earlier; start it again with empty directories")
+        if shift_ms and not change.dry_run:  # transactions across shards compare deadlines without a shift
+            await self._rpc.request_group([target], ORDER, AdvanceTime(self._replica.clock.wall_ms()))
         layout = await self.measure(directory)
         added = Shard(number, change.cluster_id, listed_members(candidate.members), "joining")
         after, plan = _balanced(replace(directory, shards=(*directory.shards, added)), layout, change, number)
@@ -359,7 +363,8 @@ class Administration:
         is_empty = not (machine.eventual or any(database.size for database in machine.keyspace.databases))
         members = self._replica.status().members
         veto = self.veto or veto_as_shard(machine, 1, machine.cluster_version)
-        return Candidate(members, machine.cluster_version, machine.shards.directory_number, is_empty, now_ms, veto)
+        number, host_ms = machine.shards.directory_number, self._replica.host_ms() or now_ms
+        return Candidate(members, machine.cluster_version, number, is_empty, now_ms, veto, host_ms)
 
 
 def _listed(directory: Directory, number: int) -> Shard:

@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 from msgspec import Struct
 
 from raftkv.machine.shards.directory import DatabaseNumber, Directory, ShardNumber, Slot
-from raftkv.machine.shards.orders import Discard, Enlist, Stage, Take
+from raftkv.machine.shards.orders import AdvanceTime, Discard, Enlist, Stage, Take
 from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import Move
@@ -139,7 +139,7 @@ POLL: Final = Method[Poll, Update]("poll", Poll, Update, leader_only=True, needs
 DESCRIBE: Final = Method[None, Description]("describe", None, Description, leader_only=True)
 
 # ---------------------------------------------------------------- moves
-TargetOrder: TypeAlias = Enlist | Stage | Take | Discard
+TargetOrder: TypeAlias = AdvanceTime | Enlist | Stage | Take | Discard
 ORDER: Final = Method[TargetOrder, None]("order", TargetOrder, None, needs_data=False)
 PREPARE: Final = Method[int, int]("prepare", int, int, leader_only=True)
 """Asks whether the target has room for so many bytes. The response is its leader's time in ms."""
@@ -147,7 +147,7 @@ PREPARE: Final = Method[int, int]("prepare", int, int, leader_only=True)
 
 # ---------------------------------------------------------------- planning
 class Candidate(Struct, frozen=True):
-    """A Raft group that may become a shard."""
+    """A Raft group that may become a shard, or receive slots."""
 
     members: tuple[MemberView, ...]
     cluster_version: int
@@ -156,6 +156,8 @@ class Candidate(Struct, frozen=True):
     now_ms: int
     veto: str | None = None
     """Why a feature that the group uses keeps it from becoming a shard."""
+    host_ms: int = 0
+    """The wall clock of the leader's host. Releases before cluster version 11 do not report it."""
 
 
 class RangeSizes(Struct, frozen=True, array_like=True):

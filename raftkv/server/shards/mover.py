@@ -20,8 +20,9 @@ from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import NOT_STAGED, Move, ShardState
 from raftkv.machine.shards.transfer import UnreadPart, unread_parts
+from raftkv.server.shards.clocks import find_shift, read_clocks, skew_ms
 from raftkv.server.shards.eventual_moves import EventualMoves
-from raftkv.server.shards.messages import ORDER, PREPARE, TargetOrder
+from raftkv.server.shards.messages import INSPECT, ORDER, PREPARE, TargetOrder
 from raftkv.server.shards.preflight import ask_memory
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
@@ -29,7 +30,6 @@ from raftkv.server.shards.sizes import SLOT_BYTES_MAX, VALUE_COPIES, exact_sizes
 from raftkv.server.shards.tasks import Done, Operation
 from raftkv.server.shards.transactions.lock_queue import LockQueue
 from raftkv.server.shards.view import ClusterView
-from raftkv.server.writes import SLEW
 from raftkv.store.extensions import extension_slot_bytes
 
 BATCH_BYTES: Final = 512 * 1024
@@ -37,8 +37,6 @@ BATCH_KEYS: Final = 4096
 """A batch ends at either limit. The bytes are memory use, which is about twice the packed size of small keys."""
 UNCHECKED_RAM_BYTES: Final = 8 * BATCH_BYTES
 """An ordinary batch takes less RAM than this, which every node can spare."""
-SKEW_MS_MAX: Final = 1000
-"""A move is refused if the clocks differ by more, because it would change the TTL of its keys by that much."""
 STAGE_BYTES_PER_S: Final = 2 * 1024 * 1024
 """The slowest transfer that the timeout of a part allows for."""
 GIVE_WITHIN_S: Final = 1.0
@@ -89,17 +87,6 @@ def outstanding(state: ShardState) -> Iterator[Transfer]:
         for item in owned if transfer.target != state.number else ():
             if (first := max(item.first, transfer.first)) <= (last := min(item.last, transfer.last)):
                 yield Transfer(first, last, transfer.target)
-
-
-def check_clocks(name: str, before_ms: int, theirs_ms: int, after_ms: int) -> None:
-    """Raise CommandError if a time that was read between two local readings is too far from them."""
-    if (skew_ms := max(before_ms - theirs_ms, theirs_ms - after_ms)) > SKEW_MS_MAX:
-        side = "ahead" if theirs_ms > after_ms else "behind"
-        raise CommandError(
-            f"the clock of {name} is {skew_ms / 1000:.1f} s {side}, above the limit of {SKEW_MS_MAX / 1000:g} s, so "
-            "keys would expire at the wrong time. Synchronize the clocks of all hosts. If they agree, one was ahead "
-            f"earlier: a shard's time never goes back, and needs about {skew_ms / SLEW / 60_000:,.0f} min to return"
-        )
 
 
 def _unconfirmed(node_id: str) -> CommandError:
@@ -207,15 +194,15 @@ class Mover:
         """Take a batch as far as the commit point. :meth:`_close` does the rest, whether or not this succeeds."""
         replica = self._replica
         try:
-            await self._prepare(batch)
+            shift_ms = await self._prepare(batch)
             if not await self._fits_ram(batch):
                 return
             began = replica.clock.monotonic()
             if (move := await self._freeze(batch)) is None:
                 return
-            if (staged := await self._stage(move, batch)) is not None and self._is_planned(batch):
+            if (staged := await self._stage(move, batch, shift_ms)) is not None and self._is_planned(batch):
                 parts, size = staged
-                await self._give(move, parts)
+                await self._give(orders.Give(move, parts, shift_ms))
                 self._count(batch, size, replica.clock.monotonic() - began)
         except RaftKVError as error:
             self._fail(batch.target, error)
@@ -246,18 +233,22 @@ class Mover:
         )
         return (directory.running and is_listed) or self._replica.state.sends_database
 
-    async def _prepare(self, batch: Batch) -> None:
-        """Find what would abort the move, while its slots still accept writes."""
+    async def _prepare(self, batch: Batch) -> int:
+        """Find what would abort the move, while its slots still accept writes. Return the shift of its deadlines."""
         replica = self._replica
         down = {member.node_id for member in replica.status().members if not member.reachable}
         if nodes := [node for node in replica.state.unconfirmed(batch.first, batch.last) if node in down]:
             raise _unconfirmed(nodes[0])
         before_ms = replica.clock.wall_ms()
         theirs_ms = await self._rpc.request(batch.target, PREPARE, batch.size)
-        check_clocks(f"shard {batch.target}", before_ms, theirs_ms, replica.clock.wall_ms())
+        shift_ms = 0
+        if skew_ms(before_ms, theirs_ms, replica.clock.wall_ms()):
+            before, theirs = read_clocks(replica), await self._rpc.request(batch.target, INSPECT, None)
+            shift_ms = find_shift(replica, f"shard {batch.target}", before, theirs)
         for hook in self.before_move:
             await Operation(partial(hook, batch.target))
         await self._eventual.prepare(batch.first, batch.last, batch.target)
+        return shift_ms
 
     async def _exact_sizes(self, batch: Batch) -> tuple[dict[int, int], int]:
         """Like :func:`exact_sizes`. The eventual keys of a slot count as one value."""
@@ -289,18 +280,18 @@ class Mover:
                 return False
         return True
 
-    async def _stage(self, move: int, batch: Batch) -> tuple[int, int] | None:
+    async def _stage(self, move: int, batch: Batch, shift_ms: int) -> tuple[int, int] | None:
         """Send the frozen keys, and return the number of parts and bytes, or None if a slot turns out too large.
 
         Other work runs while each part travels.
         """
-        state = self._replica.state
+        machine, state = self._replica.machine, self._replica.state
         eventual = await self._eventual.export(move, batch.first, batch.last)
         # A deposed leader's order is forwarded, so its result can arrive before the earlier writes are applied here.
         if state.outgoing is None or (state.outgoing.id, state.outgoing.phase) != (move, "frozen"):
             raise CommandError("the move was interrupted before its keys were sent")
         parts = size = 0
-        logged = unread_parts(self._replica.machine, batch.first, batch.last) if state.slot_move else [UnreadPart()]
+        logged = unread_parts(machine, batch.first, batch.last, shift_ms) if state.slot_move else [UnreadPart()]
         for part in chain(logged, map(UnreadPart, eventual)):
             data = part.encode(await self._replica.read_disk(part.read) if part.stubs else [])
             size += len(data)
@@ -318,14 +309,14 @@ class Mover:
         slot = max(sizes, key=sizes.__getitem__)
         self._set_back(self._large_slots, slot, too_large(slot, max(sizes[slot], packed)), LARGE_RETRY_S)
 
-    async def _give(self, move: int, parts: int) -> None:
+    async def _give(self, order: orders.Give) -> None:
         replica = self._replica
         deadline = replica.clock.monotonic() + GIVE_WITHIN_S
         while nodes := replica.state.unconfirmed():
             if replica.clock.monotonic() >= deadline:
                 raise _unconfirmed(nodes[0])
             await self._view.changed.wait(RETRY_MIN_S)
-        await replica.commit(orders.Give(move, parts))
+        await replica.commit(order)
 
     def _count(self, batch: Batch, size: int, frozen_s: float) -> None:
         counters = self.counters

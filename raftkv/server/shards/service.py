@@ -35,7 +35,7 @@ from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transport import TunnelTransport
 from raftkv.server.shards.view import ShardView
 from raftkv.server.telemetry import Logger, contain
-from raftkv.util.clock import Clock
+from raftkv.server.writes import LeaderTime
 
 REPLACED_FILE: Final = "replaced-shard"
 """The file in the data directory that keeps :attr:`IdentityCheck.replaced` across restarts."""
@@ -204,7 +204,7 @@ class ShardService(Shards, Component):
         settings: Settings,
         raft: RaftNode,
         machine: StateMachine,
-        time: Clock,
+        time: LeaderTime,
         submit: Callable[[PendingRequest], None],
         free_bytes: Callable[[], int | None],
         memory: Callable[[], Memory],
@@ -233,6 +233,8 @@ class ShardService(Shards, Component):
                 free_bytes=free_bytes,
                 memory=memory,
                 transfer_leadership=raft.transfer_leadership,
+                has_stalled=raft.replica.placement.has_stalled,
+                host_ms=time.host_ms,
                 round_trip_s=lambda: raft.replica.core.quorum_round_trip_s,
                 run_blocking=self._run_blocking,
             )

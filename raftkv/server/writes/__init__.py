@@ -4,7 +4,7 @@ from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
 from raftkv.server.writes.cluster_version import ClusterVersion, version_barrier
 from raftkv.server.writes.digests import DigestProposer
 from raftkv.server.writes.forwarding import Forwarder
-from raftkv.server.writes.leader_time import JUMP_MS, SLEW, LeaderTime
+from raftkv.server.writes.leader_time import JUMP_MS, LeaderTime
 from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
 from raftkv.server.writes.proposer import Governor, Preface, Proposer
@@ -20,7 +20,6 @@ __all__ = [
     "JUMP_MS",
     "OVERLOADED",
     "RETURNING_WRITES",
-    "SLEW",
     "ClusterVersion",
     "DigestProposer",
     "Forwarder",

@@ -9,8 +9,8 @@ Each node therefore keeps two bounds on the cluster's time. They advance with it
 clock, limited to these bounds.** If all clocks are correct, the bounds always contain the true time, because a delay
 only widens them. A clock that differs from the previous leader's is approached gradually.
 
-Time jumps only forwards, and can never take a jump back: keys have expired, and no slot moves between shards whose times
-differ. So the leader ignores its own clock while that is far ahead of the majority's.
+Time jumps only forwards, and can never take a jump back, because keys have expired. So the leader ignores its own clock
+while that is far ahead of the majority's.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ class LeaderTime:
         """
         self._clock = clock
         self.monotonic = clock.monotonic
+        self.host_ms = clock.wall_ms
         self._newest_stamp_ms = newest_stamp_ms
         self.peer_clocks_ms: Callable[[], list[float]] = list
         """Returns the other members' wall clocks, as far as they are known."""

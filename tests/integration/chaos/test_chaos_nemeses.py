@@ -102,12 +102,15 @@ def test_slots_move_again_after_a_single_nodes_clock_has_jumped_ahead(tmp_path):
         with NEMESES["clock-leader"].begin(target.shards[1], ahead) as what:
             assert what == "s1-n1 +60 s"
             wait_until(lambda: int(target.execute(1, "TIME")[0]) > time.time() + 50, "the node's clock jumps")
-            target.execute(1, "SET", key, "value")
+            target.execute(1, "SET", key, "value", "EX", "1000")
+            deadline = target.execute(1, "EXPIRETIME", key)
             target.cluster.move_key(key, 0, wait=False)
-            wait_until(lambda: "never goes back" in target.cluster.status()["last_error"], "the move is refused")
-        target.heal()
+            wait_until(lambda: "Synchronize" in target.cluster.status()["last_error"], "the move is refused")
         target.settle()
         assert target.execute(0, "GET", key) == b"value"
+        assert target.execute(0, "EXPIRETIME", key) == pytest.approx(deadline - 60, abs=5)
+        target.cluster.move_key(key, 1)
+        assert target.execute(1, "EXPIRETIME", key) == pytest.approx(deadline, abs=5)
 
 
 def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
