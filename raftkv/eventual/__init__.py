@@ -16,7 +16,7 @@ Modules, from the lowest layer up:
 * ``capture``, ``fast_writes``, ``creations``: conversion of a command's changes into operations;
 * ``lifetimes``: which data a deadline removes, if a key holds values that were created independently;
 * ``digests``, ``recency``, ``garbage``: structures that keep the cost of a change independent of the value's size;
-* ``quarantine``: keys that an unexpected exception has made unusable on this node;
+* ``quarantine``, ``key_logs``: keys that an unexpected exception has made unusable on this node;
 * ``chunks``, ``merging``: a full sync in bounded steps, at the sender and at the receiver;
 * ``retention``: garbage collection of expired keys and tombstones, including while a member is absent;
 * ``messages``, ``backlog``, ``replication``: the replication and anti-entropy protocol between members;

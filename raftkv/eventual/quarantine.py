@@ -8,7 +8,7 @@ operations are still logged and forwarded, so no write is lost. The quarantine e
 * the node restarts and replays its log without the exception.
 
 A missing key means "deleted" in a stripe's state. So while a stripe has a quarantined key, the node does not send that
-stripe's state, compare its digest, or write a snapshot.
+stripe's state or compare its digest. A snapshot holds the key's log records instead (:mod:`raftkv.eventual.key_logs`).
 """
 
 from __future__ import annotations

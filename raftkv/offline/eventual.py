@@ -10,7 +10,7 @@ from persistence.errors import CorruptionError
 from persistence.files import Files
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
-from raftkv.eventual.disk_format import dump, encode_entry, load, replay, snapshot_rows
+from raftkv.eventual.disk_format import dump, encode_entry, load, replay, snapshot_records
 from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import REPLICA_BYTES
 
@@ -66,7 +66,7 @@ def store_from_snapshot(chunks: Iterable[bytes], now_ms: int) -> Store:
 def newest_write_ms(chunks: Iterable[bytes]) -> int:
     """Return the time of the newest write that a snapshot covers, without loading its keys."""
     store = Store(bytes(REPLICA_BYTES), lambda: 0)
-    for _ in snapshot_rows(store, filter(None, chunks)):
+    for _ in snapshot_records(store, chunks):
         pass
     return store.clock.peek_ms()
 

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from persistence.errors import CorruptionError
 from persistence.files import Files
-from persistence.snapshots import SnapshotMeta, SnapshotStore
+from persistence.inspect import Gap, records
+from persistence.snapshots import SnapshotMeta, SnapshotStore, read_content
 from persistence.wal import Log, LogOptions
 from raftkv.config import Settings
 from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.errors import RaftKVError
 from raftkv.eventual.chunks import read_rows
-from raftkv.eventual.disk_format import CELLS, dump
+from raftkv.eventual.disk_format import CELLS, CHUNKED_SNAPSHOTS, dump
+from raftkv.eventual.key_logs import extract
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import REPLICA_BYTES
@@ -67,12 +69,33 @@ class EventualStorage:
             if written:
                 self._compact()
                 return True
-        elif not self.is_settled:
+        elif (
+            self.store.staged or self.store.observed or (self.store.withheld and self.store.format < CHUNKED_SNAPSHOTS)
+        ):
             return False
         elif self.log.last_index > self.snapshot_index and (self.wants_snapshot or self._log_bytes > log_bytes_max):
             self.pending_snapshot_index = self.log.last_index
-            self.writer.start(self.pending_snapshot_index, TERM, b"", lambda: dump(self.store))
+            if self.store.withheld:
+                self.log.sync()  # the child reads its files
+            self.writer.start(self.pending_snapshot_index, TERM, b"", self._dump)
         return False
+
+    def _dump(self) -> Iterator[bytes]:
+        if not self.store.withheld:
+            return dump(self.store)
+        snapshots, index = self.snapshots, self.snapshot_index
+        previous = read_content(snapshots.files, snapshots.paths()[index]) if index else None
+        return dump(self.store, extract(self.store, previous, self._new_entries()))
+
+    def _new_entries(self) -> Iterator[bytes]:
+        """Yield the entries that the pending snapshot adds. A forked child cannot use the open log for that."""
+        path, index = str(Path(self.directory, LOG)), self.snapshot_index
+        for _, record, body in records(path, self.snapshots.files, index + 1, self.pending_snapshot_index):
+            if not isinstance(record, Gap) and record.entry_index == index + 1:
+                index += 1
+                yield body
+        if index < self.pending_snapshot_index:
+            raise CorruptionError(path, 0, f"entry {index + 1} cannot be read")
 
     @property
     def is_settled(self) -> bool:
@@ -96,13 +119,12 @@ class EventualStorage:
 def report(error: Exception, database: int, key: bytes | None) -> None:
     """Count and log an unexpected exception in an eventually consistent database.
 
-    If ``key`` is given, also log that the key is quarantined: commands can delete the key but not otherwise use it. No
-    snapshot of the eventually consistent databases is taken until the key is deleted or restored from a peer.
+    If ``key`` is given, also log that the key is quarantined: commands can delete the key but not otherwise use it.
     """
     internal_errors.report("eventual", error, database=database)
     if key is not None:
         _log.error(
-            "a key is quarantined; snapshots of eventual databases pause until a peer restores it or it is deleted",
+            "a key is quarantined, and missing from backups, until a peer restores it or it is deleted",
             database=database,
             quarantined=repr(key[:KEY_BYTES_LOGGED])[1:],
         )

@@ -1,0 +1,37 @@
+"""Snapshots of a real node that has a quarantined key."""
+
+import os
+
+import pytest
+import redis
+
+from chaos.patches import Patch
+from raftkv.offline.eventual import SNAPSHOTS
+from tests.injected import bugs
+from tests.integration.eventual.nodes import clients, wait_served
+
+
+def test_snapshots_go_on_and_keep_the_acknowledged_writes(make_cluster):
+    cluster = make_cluster(1, eventual="1", snapshot_log_bytes=1 << 20, segment_bytes=1 << 20)
+    wait_served(cluster)
+    (client,), seen = clients(cluster), set()
+    client.sadd("unloggable", "acknowledged")
+    cluster.kill(0)
+    cluster.patches[0] = Patch.of(bugs.break_eventual_keys)
+    cluster.start(0)
+    wait_served(cluster)
+    with pytest.raises(redis.ResponseError, match="internal error"):
+        client.sadd("unloggable", "refused")
+
+    def has_replaced_all_snapshots():
+        client.set("large", os.urandom(200_000))
+        seen.update((cluster.members[0].data / SNAPSHOTS).glob("*.snap"))
+        return len(seen) > 2
+
+    cluster.wait_until(has_replaced_all_snapshots, "three snapshots")
+    with pytest.raises(redis.ResponseError, match="quarantined"):
+        client.smembers("unloggable")
+    cluster.kill(0)
+    cluster.start(0)
+    wait_served(cluster)
+    assert set(client.smembers("unloggable")) == {"acknowledged"}
