@@ -10,6 +10,7 @@ from persistence.archive import shared_runs
 from persistence.directory import write_file
 from persistence.entries import NO_CHAIN, EntriesWriter
 from persistence.files import join
+from persistence.markers import write_receipt
 from persistence.shared_archive import entries_name, save_shared_base
 from persistence.storage import Storage, parent_of
 from raftkv.backups.channel import CopyEventual, DeletedError
@@ -33,6 +34,7 @@ def copy_eventual(request: CopyEventual, storage: Storage) -> None:
         storage.make_dir(parent_of(path))
         storage.make_dir(path)
         write_progress(path, request.progress, storage)
+        write_receipt(parent_of(path), storage.unencrypted())
     elif not storage.exists(join(path, PROGRESS)):
         raise DeletedError(f"{path} was deleted; a new copy is begun")
     if request.base is not None:

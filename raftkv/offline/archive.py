@@ -12,7 +12,7 @@ from persistence.points import Coverage, prune, restore_ranges, verify_files
 from persistence.storage import Storage
 from raftkv.errors import RaftKVError
 from raftkv.offline.backup import open_backup, translate_errors
-from raftkv.offline.eventual_archive import EventualArchive
+from raftkv.offline.eventual_archive import FOLDER, EventualArchive
 from raftkv.offline.histories import choose_cluster
 from raftkv.offline.points import from_archive, parse_index, parse_time
 from raftkv.offline.repository import GROUP, PASSED_TEST, PassedTest, is_damaged
@@ -37,16 +37,17 @@ class Inventory:
         with translate_errors(source):
             self.eventual = [EventualArchive(found.path, storage) for found, _ in self.archives]
         self.copies = [copy for archive in self.eventual for copy in archive.copies]
+        self.has_eventual = any(archive.copies or archive.damaged for archive in self.eventual)
 
     def summary(self) -> list[str]:
         """Return a line with the restorable times of each history."""
         if self.clusters:
             return [*map(str, self.clusters)]
         ((found, _),) = self.archives
-        times = (
-            f"; with eventual databases, {describe_times(archive_times(found, self._storage))}" if self.copies else ""
-        )
-        return [f"{found.path}  holds {found}{times}"]
+        line = f"{found.path}  holds {found}"
+        if self.has_eventual:
+            line += f"; with eventual databases, {describe_times(archive_times(found, self._storage))}"
+        return [line]
 
     def verify(self) -> list[dict[str, str]]:
         """Read every file that a restore could use, and return what is damaged or missing."""
@@ -89,7 +90,7 @@ def _losses(found: Coverage, storage: Storage) -> Iterator[tuple[str, str]]:
     if start > pruned and not never_had_base:
         yield from _lost_start(found)
     for name in markers.lost_files(found.path, names[found.path], storage):
-        if not markers.obsolete_markers([name + markers.RECEIPT_SUFFIX], max(start, pruned)):
+        if name != FOLDER and not markers.obsolete_markers([name + markers.RECEIPT_SUFFIX], max(start, pruned)):
             yield join(found.path, name), "the base snapshot is missing"
     for name in names[found.path]:
         is_term_end = name.startswith("end-") and name.endswith(".json")

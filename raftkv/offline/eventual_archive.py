@@ -5,6 +5,7 @@ writes the archive adds a *copy* of its log::
 
     ARCHIVE/eventual/<time begun>-<replica ID>/     bases and entries, named as in a shared archive
         progress.json                               written first, and after each batch of files (CopyProgress)
+    ARCHIVE/eventual.stored.json                    a receipt, which reveals the loss of all copies
 
 The timestamp in a base's name is that of its newest write. That of an entry is a watermark: the entries before it hold
 every member's writes up to that time.
@@ -23,6 +24,7 @@ from persistence.archive import shared_runs
 from persistence.backup import format_timestamp
 from persistence.directory import write_file
 from persistence.files import join, read_file
+from persistence.markers import RECEIPT_SUFFIX
 from persistence.points import Coverage, coverage, delete_before, verify_base
 from persistence.storage import Storage
 from raftkv.offline.checked_json import encode_checked
@@ -86,8 +88,9 @@ class EventualArchive:
         self.copies: list[LogCopy] = []
         """In the order in which they end."""
         self.damaged: dict[str, int] = {}
-        """When each copy began whose progress is unknown, by the path of that file."""
+        """When each copy began whose progress is unknown, by the path of that file. A lost folder has the time 0."""
         self._unused: list[LogCopy] = []
+        had_copies = storage.exists(self.path + RECEIPT_SUFFIX)  # before the listing, because it is written later
         for match in filter(None, map(_COPY.fullmatch, storage.names(self.path) if storage.exists(self.path) else ())):
             file = join(path := join(self.path, match[0]), PROGRESS)
             try:  # before the listing, or a file that is written in between would look lost
@@ -98,6 +101,8 @@ class EventualArchive:
                 continue
             files = coverage(path, shared_runs(path, storage.names(path)), storage, mark=(progress.index, 0))
             (self.copies if progress.reached_ms else self._unused).append(LogCopy(int(match[1]), progress, files))
+        if had_copies and not (self.copies or self.damaged or self._unused):
+            self.damaged[self.path] = 0
         self.copies.sort(key=lambda copy: copy.progress.reached_ms)
 
     @property

@@ -52,7 +52,7 @@ def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False
         warn(f"{path}: {problem}")
     if as_json:
         print(json.dumps([row for _, rows in found for row in rows]))
-    elif inventory.clusters or inventory.copies:
+    elif inventory.clusters or inventory.has_eventual:
         print("", *inventory.copies, *summary, sep="\n")
 
 

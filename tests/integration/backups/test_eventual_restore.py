@@ -91,6 +91,10 @@ def test_the_status_shows_the_writes_of_a_member_that_is_cut_off(make_cluster, t
     wait_until(lambda: not any(number(node, "archive_lag_seconds") for node in range(3)), "no lag", 60)
     assert count(prefix, tmp_path / "new", "--strict", "--to-time", listed_s()) == (1, True)
 
+    cluster.kill(*cluster.running)
+    shutil.rmtree(*prefix.glob("*/log/eventual"))
+    assert "nothing is restorable" in run("archive", "ls", prefix)
+
 
 def test_a_restore_test_compares_eventual_databases(make_cluster, tmp_path):
     prefix, flag = tmp_path / "prefix", tmp_path / "flag"
@@ -146,6 +150,10 @@ def test_a_nodes_own_archive_restores_prunes_and_refuses_after_a_loss(make_clust
         lost.unlink()
         assert "missing" in run("archive", "verify", archive, code=1)
         assert "eventual databases cannot be restored" in run("restore", archive, "--data", tmp_path / "d", code=2)
+    shutil.rmtree(archive / "eventual")
+    assert "with eventual databases, nothing is restorable" in run("archive", "ls", archive)
+    assert "eventual: it is damaged or missing\n1 problems" in run("archive", "verify", archive, code=1)
+    assert "eventual databases cannot be restored" in run("restore", archive, "--data", tmp_path / "d", code=2)
     run("restore", archive, "--data", tmp_path / "d", "--no-eventual")
 
 
