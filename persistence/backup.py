@@ -87,6 +87,22 @@ class BackupHeader:
         """
         return self.snapshot_bytes + (self.eventual.snapshot_bytes if self.eventual else 0)
 
+    @property
+    def omissions(self) -> list[str]:
+        """Why the backup is incomplete, if it is."""
+        part, found = self.eventual, []
+        if part is not None and part.missing:
+            found.append(
+                f"eventual databases may lack the latest writes of {part.missing}: "
+                f"unreachable from {self.node_id}, or too far ahead of it"
+            )
+        if part is not None and part.quarantined:
+            found.append(
+                f"eventual databases lack {part.quarantined:,} key(s) quarantined on {self.node_id}: its log "
+                "lists them, and another node may have them intact"
+            )
+        return found
+
 
 @dataclass(frozen=True, slots=True)
 class BackupTrailer:

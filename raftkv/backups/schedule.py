@@ -3,6 +3,9 @@
 A backup counts once its record is written, which happens after it has been read back. Only then is anything older
 deleted, and each record before its files. So whenever this is interrupted, every record has its backup.
 
+An incomplete backup, which lacks writes to eventual databases, is stored for the sake of the other data. It is no
+success, is repeated early, and never displaces a complete one.
+
 A former leader may still be at work. Attempts are therefore numbered. One that finds a later attempt gives up, and the
 files of the newest attempt are left alone until a later one has its record.
 """
@@ -48,6 +51,8 @@ from raftkv.protocol.typed import Parser
 Save = Callable[[str], Mapping[int, BackupInfo]]
 """Writes a verified backup to a path, and describes the file of each shard."""
 _OPTIONS: Final = take.Options(read_back=True)
+REPEAT_S_MAX: Final = 3600
+"""The limit of the pause after an incomplete backup, which doubles each time."""
 
 
 class Schedule:
@@ -61,27 +66,38 @@ class Schedule:
         self._wall_ms = wall_ms
 
     def run(self, save: Save, succeeded: Callable[[int], None]) -> Result:
-        """Take a backup if it is due. ``succeeded`` learns when the newest one was finished, as early as possible."""
-        interval_ms = 1000 * self._request.interval_s
-        records = self._records()
+        """Take a backup if it is due. The result has a warning for as long as the newest one is incomplete.
+
+        ``succeeded`` learns when the newest complete one was finished, as early as possible.
+        """
+        records, taken = self._records(), ""
         self._refuse_later_backups(records)
         while records and not self._has_files(records[-1]):
             records.pop()
         self._timeline.claim(self._request.applied, self._wall_ms())
-        succeeded(records[-1].finished_ms if records else 0)
-        for newest in records[-1:]:
-            if abs(age_ms := self._wall_ms() - newest.started_ms) < interval_ms:  # another node's clock may be ahead
-                return Result(due_in_s=(interval_ms - age_ms) / 1000)
-        record, infos = self._take(save)
-        succeeded(record.finished_ms)
-        self._apply_retention(record)
-        parts = [info.origin.eventual for info in infos.values() if info.origin.eventual is not None]
-        is_partial = any(part.missing or part.quarantined for part in parts)
+        newest = records[-1] if records else None
+        complete = next((item for item in reversed(records) if not item.omissions and self._has_files(item)), None)
+        succeeded(complete.finished_ms if complete else 0)
+        # Another node's clock may be ahead.
+        if newest is None or abs(self._wall_ms() - newest.started_ms) >= self._interval_ms(newest, complete):
+            newest = self._take(save)
+            if not newest.omissions:
+                succeeded(newest.finished_ms)
+            self._apply_retention(newest)
+            taken = backup_path(self._folder, newest.name, sharded=newest.sharded).encode(errors="replace").decode()
         return Result(
-            taken=backup_path(self._folder, record.name, sharded=record.sharded).encode(errors="replace").decode(),
-            warning="its eventual databases may lack writes; see raftkv backup info" if is_partial else "",
-            due_in_s=(record.started_ms + interval_ms - self._wall_ms()) / 1000,
+            taken=taken,
+            warning=f"the newest backup is incomplete: {'; '.join(newest.omissions)}" if newest.omissions else "",
+            due_in_s=(newest.started_ms + self._interval_ms(newest, complete) - self._wall_ms()) / 1000,
         )
+
+    def _interval_ms(self, newest: Record, complete: Record | None) -> int:
+        """Return the time from the start of the newest backup to the next. ``complete`` is the last complete one."""
+        interval_ms = 1000 * self._request.interval_s
+        if not newest.omissions:
+            return interval_ms
+        attempts = newest.number - (complete.number if complete else 0)
+        return min(interval_ms, newest.finished_ms - newest.started_ms + 1000 * min(1 << attempts, REPEAT_S_MAX))
 
     def _records(self) -> list[Record]:
         return [record for _, record in scheduled_backups(self._folder, self._storage)]
@@ -108,7 +124,7 @@ class Schedule:
         names = (stem.removesuffix(SUFFIX).removesuffix(RECORD_SUFFIX) for stem in stems)
         return {found[0]: int(found[1]) for found in map(BACKUP_NAME.fullmatch, names) if found}
 
-    def _take(self, save: Save) -> tuple[Record, Mapping[int, BackupInfo]]:
+    def _take(self, save: Save) -> Record:
         storage, started_ms = self._storage, self._wall_ms()
         storage.make_dir(self._backups)
         attempts = self._attempts()
@@ -134,12 +150,13 @@ class Schedule:
             sum(info.facts.keys for info in infos.values()),
             sum(info.size_bytes for info in infos.values()),
             {self._request.groups[shard]: info.origin.index for shard, info in infos.items()},
+            tuple(text for info in infos.values() for text in info.origin.omissions),
         )
         write_file(self._backups, name + RECORD_SUFFIX, encode_checked(record), storage.unencrypted())
         storage.confirm(join(self._backups, name + RECORD_SUFFIX))
         if self._timeline.lineage.epochs:  # a leader of release 0.2.0 would leave the receipt behind
             write_receipt(join(self._backups, name + RECORD_SUFFIX), storage.unencrypted())
-        return record, infos
+        return record
 
     def _apply_retention(self, new: Record) -> None:
         records = self._records()
@@ -148,9 +165,15 @@ class Schedule:
         request, own = self._request, self._timeline.group.name
         retention = Retention(self._timeline.lineage, request.keep_s, self._wall_ms())
         records = [record for record in records if record.number <= new.number]
-        kept = retention.kept([*filter(self._has_files, records)], request.keep, own)
-        # A backup that has lost files displaces no whole one, but the rest of it may be of use.
+        # Incomplete backups are repeated often, so one stays only if it is the last backup of its interval.
+        last = {record.started_ms // (1000 * request.interval_s): record for record in records}
+        records = [record for record in records if not record.omissions or record in last.values()]
+        whole = [*filter(self._has_files, records)]
+        kept = retention.kept([record for record in whole if not record.omissions], request.keep, own)
+        # A backup that is incomplete or has lost files displaces no complete one, but the rest of it may be of use.
         spared = {record.name for record in (*kept, *retention.kept(records, request.keep, own))}
+        if new.omissions:  # or the archive would grow for as long as a member is down
+            kept = retention.kept([record for record in whole if record.omissions], request.keep, own)
         for name, number in sorted(self._attempts().items()):
             if number < new.number and name not in spared:
                 self._delete(name)

@@ -101,15 +101,18 @@ def _fit(candidates: Sequence[Candidate]) -> bool:
     return not (lost or inconsistencies(candidates) or any(part.older for part in manifest.shards))
 
 
-def verify_sources(folder: str, manifest: Manifest, files: Files) -> None:
-    """Read all sources of the manifest in ``folder``, and check that it was made from them. Raises RaftKVError."""
-    candidates = []
+def verify_sources(folder: str, manifest: Manifest, files: Files) -> list[str]:
+    """Read all sources of the manifest in ``folder``, and check that it was made from them. Raises RaftKVError.
+
+    Return why the backups among them are incomplete, if they are.
+    """
+    candidates, omissions = [], list[str]()
     for part in (part for shard in manifest.shards for part in (shard, *shard.older)):
         path = resolve(folder, part.source)
         with translate_errors(path):
             is_file = files.exists(path) and not is_directory(path, files)
         if is_file:
-            backup.verify(path, files)
+            omissions += backup.verify(path, files).origin.omissions
             with backup.open_backup(path, files) as opened:
                 candidates.append(backup_candidate(part.source, opened.origin, opened))
         else:
@@ -117,6 +120,7 @@ def verify_sources(folder: str, manifest: Manifest, files: Files) -> None:
             candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine))
     if assemble(candidates, accept_lost=True)[0].shards != manifest.shards:
         raise RaftKVError(f"{join(folder, MANIFEST)} does not match its sources: one of them was replaced")
+    return omissions
 
 
 class _Sources:

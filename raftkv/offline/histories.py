@@ -53,7 +53,7 @@ class _Life(NamedTuple):
             return False  # a copy does not become the successor by forking again
         due_ms = self.end_ms
         if not self.cluster.archives:
-            starts = [record.started_ms for _, record in self.cluster.backups]
+            starts = [record.started_ms for _, record in self.cluster.backups if not record.omissions]
             interval_ms = starts[-1] - starts[-2] if len(starts) > 1 else BACKUP_INTERVAL_MS
             due_ms += min(interval_ms, CLAIM_SILENCE_MS) if self.cluster.last_seen_ms else interval_ms
         return self.end_ms < other.start_ms and due_ms < other.end_ms

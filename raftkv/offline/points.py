@@ -110,6 +110,8 @@ class RestoredState:
     """Identifies the backup that the eventual databases came from, or their time in an archive."""
     eventual_ms: int = 0
     """When that backup was taken."""
+    eventual_omissions: list[str] = field(default_factory=list)
+    """Why that backup's eventual databases may lack writes up to this point."""
 
     @property
     def missing_databases(self) -> tuple[int, ...]:
@@ -233,6 +235,7 @@ def _load_eventual(point: RestoredState, backup: Backup, path: str) -> None:
         except InvariantError as error:
             raise RaftKVError(f"{path}: {error.message}") from error
         point.eventual_id, point.eventual_ms = f"{origin.node_id} {origin.taken_ms}", origin.taken_ms
+        point.eventual_omissions = origin.omissions
 
 
 def is_archive(path: str, files: Files) -> bool:

@@ -310,5 +310,6 @@ def add_latest_eventual(point: RestoredState, cluster: StoredCluster, pin: Pin, 
             warn(f"a file was passed over: {error.message}")
             continue
         if point.eventual is not None and backup.record.stamp_ms < pin.shards[0].until_ms:
-            warn(f"eventual databases are as of the backup of {format_timestamp(backup.record.started_ms)}")
+            taken = format_timestamp(backup.record.started_ms)
+            point.eventual_omissions.append(f"eventual databases are as of the backup of {taken}")
         return

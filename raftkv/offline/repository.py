@@ -126,8 +126,8 @@ class PassedTest(Struct, frozen=True):
     finished_ms: int
 
 
-class Record(Struct, frozen=True):
-    """Says that a scheduled backup is complete and verified."""
+class Record(Struct, frozen=True, omit_defaults=True):
+    """Says that a scheduled backup is stored and verified."""
 
     format: int
     name: str
@@ -140,6 +140,8 @@ class Record(Struct, frozen=True):
     size_bytes: int
     indexes: dict[str, int]
     """The last entry of each group, by the group's name. That lacks the incarnation if shard 0 did not know it yet."""
+    omissions: tuple[str, ...] = ()
+    """Why the backup is incomplete, if it is. Release 0.2.0 neither writes nor reads this."""
 
     @property
     def number(self) -> int:

@@ -49,6 +49,8 @@ class StoredCluster:
     storage: Storage
     forks: tuple[StoredCluster, ...] = ()
     """The timelines that have left this one."""
+    only_complete: bool = False
+    """Whether incomplete backups are ignored."""
 
     def __str__(self) -> str:
         head, times = self.groups[0], self.restorable_times()
@@ -70,7 +72,8 @@ class StoredCluster:
     def backups(self) -> list[ScheduledBackup]:
         """The backups that have a record, oldest first."""
         with translate_errors(self.path):
-            return repository.scheduled_backups(self.path, self.storage)
+            found = repository.scheduled_backups(self.path, self.storage)
+        return [item for item in found if not (self.only_complete and item.record.omissions)]
 
     @cached_property
     def lost_records(self) -> dict[str, int]:
@@ -203,6 +206,8 @@ class StoredCluster:
         """
         if shards is not None and not {*shards} <= {group.shard or 0 for group in self.groups}:
             return None
+        if any(record.omissions for _, record in self.backups):
+            return replace(self, only_complete=True).restorable_times(shards)
         head = self.coverages[self.groups[0]]
         spans = _complete_spans(head, self._eventual[self.groups[0]])
         for group in self.groups[1:]:

@@ -7,7 +7,7 @@ import sys
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -20,15 +20,16 @@ from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.backups.take import Options
-    from raftkv.offline.backup import BackupHeader, BackupInfo, Storage
+    from raftkv.offline.backup import BackupInfo, Storage
     from raftkv.offline.manifest import Manifest
 
+EXIT_INCOMPLETE: Final = 3
 
 app = typer.Typer(
     help="Back up a running cluster into one file, from any node; inspect and verify backups.\n\n"
     "The backup of a sharded cluster is a directory with one file for each shard and a manifest.\n\n"
     "Eventual databases are included from cluster version 4 on. If they lack the writes of an unreachable member or a "
-    "quarantined key, a warning says so and the exit code is still 0.",
+    "quarantined key, the backup is stored but incomplete, and the exit code is 3.",
     invoke_without_command=True,
 )
 File = Annotated[
@@ -63,7 +64,7 @@ def backup(
         typer.Option(
             "--stale",
             help="Use the node's latest snapshot of the linearizable databases: this needs no leader, but omits later "
-            "writes.",
+            "writes. An incomplete backup then has exit code 0.",
         ),
     ] = False,
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases out.")] = False,
@@ -116,12 +117,13 @@ def backup(
         remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE includes them"
         print(f"not included: eventual databases ({remote.left_out}){remedy}", file=sys.stderr)
     if as_json:
-        print(omissions(info.origin), end="", file=sys.stderr)
         took = {"seconds": round(time.monotonic() - began, 3)}
         print(json.dumps(fields(info) | took | {"left_out": remote.left_out}))
-        return
-    seconds = max(time.monotonic() - began, 1e-3)
-    print(f"{describe(info)}\n{seconds:.1f} s, {info.size_bytes / seconds / 1e6:.1f} MB/s; verified", file=sys.stderr)
+    else:
+        seconds = max(time.monotonic() - began, 1e-3)
+        speed = f"{seconds:.1f} s, {info.size_bytes / seconds / 1e6:.1f} MB/s"
+        print(f"{describe(info)}\n{speed}; verified", file=sys.stderr)
+    _report_omissions(info.origin.omissions, accept=stale)
 
 
 def _back_up_shards(endpoint: Endpoint, output: str, storage: Storage, options: Options, *, as_json: bool) -> None:
@@ -134,14 +136,16 @@ def _back_up_shards(endpoint: Endpoint, output: str, storage: Storage, options: 
         manifest, infos = save_shards(lambda: shard_endpoints(endpoint), output, storage, options)
     for part in manifest.shards:
         info, path = infos[part.number], f"{output.rstrip('/')}/{part.source}"
-        sys.stderr.write(f"{omissions(info.origin)}{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
+        sys.stderr.write(f"{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
+    omissions = [text for info in infos.values() for text in info.origin.omissions]
     if as_json:
-        print(json.dumps(_manifest_fields(manifest)))
+        print(json.dumps(_manifest_fields(manifest) | {"complete": not omissions}))
     else:
         print(
             f"{_describe_manifest(manifest)}\nverified: every slot has one owner, and every transaction is whole",
             file=sys.stderr,
         )
+    _report_omissions(omissions, accept=options.stale)
 
 
 @app.command("combine")
@@ -217,12 +221,17 @@ def list_scheduled(
         found = [(cluster, history_fields(cluster)) for cluster in clusters]
         for path, problem in (item for cluster in clusters for item in cluster.problems()):
             warn(f"{path}: {problem}")
-    backups = [(path, record, about) for cluster, about in found for path, record in cluster.backups]
+    backups = [
+        (path, record, about | {"path": path, "complete": not record.omissions})
+        for cluster, about in found
+        for path, record in cluster.backups
+    ]
     if as_json:
-        print(json.dumps([msgspec.to_builtins(record) | {"path": path} | about for path, record, about in backups]))
+        print(json.dumps([msgspec.to_builtins(record) | about for _, record, about in backups]))
         return
+    labeled = ((f"{path}  INCOMPLETE" if item.omissions else path, item) for path, item, _ in backups)
     rows = [
-        [format_timestamp(item.started_ms), f"{item.keys:,}", f"{item.size_bytes:,}", path] for path, item, _ in backups
+        [format_timestamp(item.started_ms), f"{item.keys:,}", f"{item.size_bytes:,}", path] for path, item in labeled
     ]
     print(table(("taken", "keys", "bytes", "backup"), rows, {"keys", "bytes"}), "", *clusters, sep="\n")
 
@@ -235,7 +244,7 @@ def show(file: File, identity: Identity = None, as_json: AsJson = False) -> None
 
 @app.command("verify")
 def verify(file: File, identity: Identity = None, as_json: AsJson = False) -> None:
-    """Read and decompress a whole backup. Exit code 1 if it is damaged."""
+    """Read and decompress a whole backup. Exit code 1 if it is damaged, and 3 if it is intact but incomplete."""
     _print(file, identity, check=True, as_json=as_json)
 
 
@@ -250,13 +259,14 @@ def _print(file: str, identity: Path | None, *, check: bool, as_json: bool) -> N
         file = single_backup(file, storage, warn)
         if is_sharded_backup(file, storage):
             manifest = read_manifest(f"{file.rstrip('/')}/{MANIFEST}", storage)
-            if check:
-                verify_sources(file, manifest, storage)
-            found, text = _manifest_fields(manifest), _describe_manifest(manifest)
+            omissions = verify_sources(file, manifest, storage) if check else []
+            found = _manifest_fields(manifest) | ({"complete": not omissions} if check else {})
+            text = _describe_manifest(manifest)
         else:
             info = (files.verify if check else files.info)(file, storage)
-            found, text = fields(info), describe(info)
+            found, text, omissions = fields(info), describe(info), info.origin.omissions
     print(json.dumps(found) if as_json else text + ("\nverified: every checksum matches" if check else ""))
+    _report_omissions(omissions, accept=not check)
 
 
 def _manifest_fields(manifest: Manifest) -> dict[str, object]:
@@ -278,7 +288,8 @@ def _describe_manifest(manifest: Manifest) -> str:
 
 def fields(info: BackupInfo) -> dict[str, object]:
     """Return a backup's metadata as a dict for JSON output."""
-    return asdict(info.origin) | asdict(info.facts) | {"size_bytes": info.size_bytes}
+    derived = {"size_bytes": info.size_bytes, "complete": not info.origin.omissions}
+    return asdict(info.origin) | asdict(info.facts) | derived
 
 
 def describe(info: BackupInfo) -> str:
@@ -286,7 +297,7 @@ def describe(info: BackupInfo) -> str:
     from raftkv.offline.backup import format_timestamp
 
     origin, facts, part = info.origin, info.facts, info.origin.eventual
-    eventual = f"eventual databases ({part.databases}): {part.keys:,} keys\n{omissions(origin)}" if part else ""
+    eventual = f"eventual databases ({part.databases}): {part.keys:,} keys\n" if part else ""
     return (
         f"cluster {origin.cluster_id}, taken from {origin.node_id} at {format_timestamp(origin.taken_ms)} ({origin.program})\n"
         f"up to entry {origin.index}, term {origin.term}, of {format_timestamp(facts.stamp_ms)}\n"
@@ -294,24 +305,12 @@ def describe(info: BackupInfo) -> str:
     )
 
 
-def omissions(origin: BackupHeader) -> str:
-    """Return warning lines if the backup's copy of the eventually consistent databases may be incomplete, or else an
-    empty string.
-
-    The copy may lack the latest writes of other nodes, or keys that the backed-up node had quarantined.
-    """
-    part, lines = origin.eventual, ""
-    if part is not None and part.missing:
-        lines += (
-            f"warning: eventual databases may lack the latest writes of {part.missing}: "
-            f"unreachable from {origin.node_id}, or too far ahead of it\n"
-        )
-    if part is not None and part.quarantined:
-        lines += (
-            f"warning: eventual databases lack {part.quarantined:,} key(s) quarantined on {origin.node_id}: its log "
-            "lists them, and another node may have them intact\n"
-        )
-    return lines
+def _report_omissions(omissions: list[str], *, accept: bool) -> None:
+    for text in omissions:
+        warn(text)
+    if omissions and not accept:
+        print("INCOMPLETE: the backup holds all other data; take another once the cause is fixed", file=sys.stderr)
+        raise typer.Exit(EXIT_INCOMPLETE)
 
 
 def _to_stdout(data: bytes) -> None:

@@ -94,7 +94,7 @@ def restore(
     ] = None,
     strict: Annotated[
         bool,
-        typer.Option("--strict", help="Fail if a prefix never stored that time, instead of restoring an earlier one."),
+        typer.Option("--strict", help="Fail instead of restoring an earlier time or incomplete eventual databases."),
     ] = False,
     pinned: Annotated[
         str | None,
@@ -201,9 +201,12 @@ class _Job:
             point.eventual, point.eventual_id = None, ""
         elif point.missing_databases:
             numbers = ",".join(map(str, point.missing_databases))
-            self.warn(f"eventual databases ({numbers}) will be empty: {self.source} does not hold them")
-        elif point.eventual is not None and archive is not None and not self.eventual_ms:
-            self.warn("eventual databases are as of the backup: the archive does not continue them")
+            self._report_omission(f"eventual databases ({numbers}) will be empty: {self.source} does not hold them")
+        elif point.eventual is not None and not self.eventual_ms:
+            for text in point.eventual_omissions:
+                self._report_omission(text)
+            if archive is not None:
+                self._report_omission("eventual databases are as of the backup: the archive does not continue them")
         if self.layout:
             from raftkv.offline.restore_shard import settle_eventual
 
@@ -231,10 +234,13 @@ class _Job:
 
     def _report_shortfall(self, shortfall: str) -> None:
         if shortfall:
-            self.lacks_eventual, text = True, f"eventual databases may lack writes: {shortfall}"
-            if self.strict:
-                raise RaftKVError(f"{text}. Nothing was written. Pass another --to-time, or leave out --strict")
-            self.warn(text)
+            self._report_omission(f"eventual databases may lack writes: {shortfall}")
+
+    def _report_omission(self, text: str) -> None:
+        if self.strict:
+            raise RaftKVError(f"{text}. Nothing was written. Pass another source or --to-time, or leave out --strict")
+        self.lacks_eventual = True
+        self.warn(text)
 
     def _from_prefix(self, clusters: list[StoredCluster], token: str | None, *, eventual: bool) -> RestoredState:
         from msgspec import structs

@@ -117,8 +117,8 @@ class ScheduledBackups:
             self._retry_s = RETRY_S
             self.runs += 1
         if not destination.group.shard:
-            self.state.error = error
-        if result.warning:
+            self.state.error = error or result.warning
+        if result.taken and result.warning:
             log.warning("backup is verified, but incomplete", path=result.taken, reason=result.warning)
         elif result.taken:
             log.info("backup is verified", path=result.taken)

@@ -66,7 +66,7 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
     old.wait_until(lambda: readiness(old, 2, "/ready")[0] == 503 and readiness(old, 0, "/ready")[0] == 200, "the cut")
     assert readiness(old, 2) == (200, "")
     partial, file = tmp_path / "partial", tmp_path / "whole"
-    assert "may lack the latest writes of n3" in run("backup", *address_flags(old, 0), "-o", partial).stderr
+    assert "may lack the latest writes of n3" in run("backup", *address_flags(old, 0), "-o", partial, code=3).stderr
     assert as_json("backup", "info", partial)["eventual"]["missing"] == "n3"
 
     three.execute_command("FAULT", "HEAL")
@@ -79,6 +79,7 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
     run("backup", *address_flags(old, 0), "-o", tmp_path / "without", "--no-eventual")
     assert "not compared: eventual databases (1)" in run("diff", file, tmp_path / "without").stderr
     assert "(1) will be empty" in run("restore", tmp_path / "without", "--data", tmp_path / "empty").stderr
+    run("restore", tmp_path / "without", "--data", tmp_path / "refused", "--strict", code=2)
 
     old.kill(0, 1, 2)
     (old.members[0].data / "eventual-fenced").touch()
@@ -122,8 +123,12 @@ def test_a_backup_omits_only_the_quarantined_key(make_cluster, tmp_path):
     with pytest.raises(redis.ResponseError, match="internal error"):
         client.sadd("unloggable", "x")
 
-    assert "lack 1 key(s) quarantined on n1" in run("backup", *address_flags(cluster, 0), "-o", file).stderr
-    assert as_json("backup", "verify", file)["eventual"]["quarantined"] == 1
+    assert "lack 1 key(s) quarantined on n1" in run("backup", *address_flags(cluster, 0), "-o", file, code=3).stderr
+    report = json.loads(run("backup", "verify", file, "--json", code=3).stdout)
+    assert (report["eventual"]["quarantined"], report["complete"]) == (1, False)
+    assert "quarantined" in run("restore", file, "--data", tmp_path / "new", "--strict", code=2).stderr
+    assert not as_json("restore", file, "--data", tmp_path / "new")["complete"]
+    assert as_json("restore", file, "--data", tmp_path / "rest", "--strict", "--no-eventual")["complete"]
     databases = from_backup(str(file)).databases
     assert (set(databases[0].keys()), set(databases[1].keys())) == ({b"order"}, {b"served", b"{unloggable}same stripe"})
     with pytest.raises(redis.ResponseError, match="quarantined"):

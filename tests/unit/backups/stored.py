@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cache
 
 from chaos.disk import Disk
-from persistence.backup import BackupHeader
+from persistence.backup import BackupHeader, EventualPart
 from persistence.entries import ArchivedEntry
 from persistence.files import join
 from persistence.storage import Storage
@@ -51,6 +52,7 @@ class Stored:
         self.destination = Destination(self.prefix.encode(), self.group, tuple(map(str, self.storage._recipients)))
         self.log = join(self.folder, repository.LOG)
         self.storage.make_dir(self.log)
+        self.successes = []
 
     def origin(self, index):
         origin, read = snapshot(index)
@@ -70,17 +72,17 @@ class Stored:
         if base:
             writer.add_base(*self.origin(last), StateSummary())
 
-    def back_up(self, index, keep=2, interval_s=1, during=lambda: None):
-        """Run the schedule at the time of entry ``index``."""
+    def back_up(self, index, keep=2, interval_s=1, during=lambda: None, missing=""):
+        """Run the schedule at the time of entry ``index``, while the members ``missing`` are down."""
 
         def save(path):
             info = files.save(path, *self.origin(index), self.storage)
             during()
-            return {0: info}
+            return {0: replace(info, origin=replace(info.origin, eventual=EventualPart("1", 0, 0, missing)))}
 
         request = BackUp(self.destination, interval_s, keep, {0: self.group.name}, self.prefix.encode(), applied=10**6)
         timeline = Timeline(self.destination, self.storage, "backups")
-        return Schedule(request, timeline, lambda: at(index)).run(save, lambda _finished_ms: None)
+        return Schedule(request, timeline, lambda: at(index)).run(save, self.successes.append)
 
     def backups(self):
         """Verify the backups that count, and return their indexes."""

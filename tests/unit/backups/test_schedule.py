@@ -13,7 +13,9 @@ from persistence.files import OsFiles
 from persistence.storage import Storage
 from raftkv.backups.take import remove_sharded
 from raftkv.errors import RaftKVError
-from tests.unit.backups.stored import Stored, restore
+from raftkv.offline.archive import Inventory
+from raftkv.offline.restorable import restorable_times
+from tests.unit.backups.stored import Stored, at, restore
 
 
 class Killed(BaseException):
@@ -154,3 +156,29 @@ def test_a_deleted_backup_is_repeated_and_displaces_no_other(tmp_path):
     Path(stored.back_up(4).taken).unlink()
     assert stored.back_up(6, interval_s=3).taken
     assert Path(oldest).exists()
+
+
+def test_an_incomplete_backup_is_no_success_and_is_repeated_early(tmp_path):
+    stored = Stored(tmp_path)
+    stored.back_up(2, interval_s=20)
+    results = [stored.back_up(index, interval_s=20, missing="n3") for index in (22, 23, 24, 28)]
+    assert [(bool(item.taken), item.due_in_s) for item in results] == [(True, 2), (False, 1), (True, 4), (True, 8)]
+    assert all("writes of n3" in item.warning for item in results)
+    assert stored.successes[-1] == max(stored.successes) == at(2)
+    assert restorable_times(stored.folder, Storage()) == (at(2), at(2))
+    result = stored.back_up(36, interval_s=20)
+    assert (result.warning, result.due_in_s, stored.successes[-1], stored.backups()) == ("", 20, at(36), [2, 36])
+
+
+def test_incomplete_backups_displace_no_complete_one_and_do_not_fill_the_storage(tmp_path):
+    stored = Stored(tmp_path)
+    for index in range(5, 40, 5):
+        stored.archive(index, base=True)
+        stored.back_up(index, interval_s=5, missing="n3" if index > 10 else "")
+    assert stored.backups() == [5, 10, 30, 35]
+    assert len([*Path(stored.log).glob("*.backup")]) == 2
+    assert [restore(tmp_path, index)[1] for index in (10, 32)] == [10, 32]
+    assert not Inventory(str(tmp_path), Storage()).verify()
+    for index, kept in ((40, [10, 35, 40]), (45, [40, 45])):
+        stored.back_up(index, interval_s=5)
+        assert stored.backups() == kept

@@ -1,0 +1,41 @@
+"""A backup that lacks writes to eventual databases is stored, but counts as good nowhere."""
+
+import json
+
+from chaos.cluster import wait_until
+from tests.integration.backups.helpers import info, run
+from tests.integration.cli.test_shards import shards
+from tests.integration.eventual.nodes import wait_served
+
+
+def test_the_schedule_reports_an_error_while_a_member_is_down(make_cluster, tmp_path):
+    prefix = tmp_path / "prefix"
+    cluster = make_cluster(backup_to=prefix, backup_interval_s=1, backup_keep=1, eventual=1)
+    wait_served(cluster)
+    wait_until(lambda: int(info(cluster, cluster.leader())["backup_last_success_time"]), "a backup", 60)
+    cluster.kill(down := cluster.follower())
+    wait_until(lambda: f"writes of n{down + 1}" in info(cluster, cluster.leader())["backup_error"], "the error", 60)
+    success_s = int(info(cluster, cluster.leader())["backup_last_success_time"])
+    cluster.kill(*cluster.running)
+
+    oldest, *_, newest = json.loads(run("backup", "ls", prefix, "--json"))
+    assert (oldest["complete"], newest["complete"], success_s) == (True, False, oldest["finished_ms"] // 1000)
+    assert newest["last_restorable_ms"] == oldest["stamp_ms"]
+    assert "INCOMPLETE" in run("backup", "ls", prefix)
+    assert "INCOMPLETE" in run("backup", "verify", prefix, code=3)
+    assert "may lack" in run("restore", prefix, "--data", tmp_path / "new", "--strict", code=2)
+    assert "INCOMPLETE" in run("restore", prefix, "--data", tmp_path / "new")
+
+    cluster.start_all()
+    cluster.wait_ready()
+    wait_served(cluster)
+    wait_until(lambda: int(info(cluster, 0)["backup_last_success_time"]) > success_s, "a complete backup", 60)
+    wait_until(lambda: not info(cluster, 0)["backup_error"], "no error", 60)
+
+
+def test_one_shard_makes_a_sharded_backup_incomplete(make_sharded, tmp_path):
+    sharded = make_sharded(2, 3)
+    shards(sharded, "eventual", 1)
+    sharded[1].kill(sharded[1].follower())
+    assert "may lack" in run("backup", "-p", sharded[0].ports[0], "-o", tmp_path / "backup", code=3)
+    assert '"complete": false' in run("backup", "verify", tmp_path / "backup", "--json", code=3)
