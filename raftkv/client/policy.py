@@ -166,7 +166,7 @@ class Options(TlsOptions):
 class RetryBudget(Retries):
     """The retry budget of one operation: its deadline and its failure counts."""
 
-    __slots__ = ("_hops", "_policy", "_without_tls", "earlier_error", "last_error")
+    __slots__ = ("_hops", "_policy", "_without_tls", "earlier_error", "last_error", "reads_own_writes")
 
     def __init__(self, policy: Policy) -> None:
         Retries.__init__(self, _PAUSES_S, policy.monotonic, policy.monotonic() + policy.options.deadline_s)
@@ -175,6 +175,8 @@ class RetryBudget(Retries):
         self.last_error: RaftKVError | None = None
         self.earlier_error: RaftKVError | None = None
         """What ``last_error`` may hide: a node's CLUSTERDOWN, or the error before the deadline cut an attempt short."""
+        self.reads_own_writes = False
+        """Whether it is a pipeline with writes that is sent in parts, so that its reads must go to the leader too."""
 
     def renew(self) -> None:
         """Reset the failure counts after a success."""
@@ -330,10 +332,18 @@ class Policy:
     # ---------------------------------------------------------------- operations
     def run(self, requests: Sequence[Request]) -> Flow:
         """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
-        budget, topology, waiting = RetryBudget(self), self.topology, requests
+        budget, start = RetryBudget(self), 0
+        for at, request in enumerate(requests):
+            if request.block_s and (keys := streams_read_from_end(request.commands[0])):
+                budget.reads_own_writes = any(item.kind is _WRITE for item in requests)
+                yield from self._run(requests[start:at], budget)  # they may add to its streams
+                yield from self._pin_stream_ids(request, keys, budget)
+                start = at
+        yield from self._run(requests[start:], budget)
+
+    def _run(self, requests: Sequence[Request], budget: RetryBudget) -> Flow:
+        topology, waiting = self.topology, requests
         try:
-            if len(requests) == 1 and requests[0].block_s:
-                yield from self._pin_stream_ids(requests[0], budget)
             while waiting and not topology.sharded:
                 waiting = yield from self._attempt(budget, topology.first, waiting, is_routed=False)
             if len(waiting) == 1 and not self._spreads_reads and (owner := plain_owner(topology, waiting[0])):
@@ -379,6 +389,7 @@ class Policy:
             self._give_up(chunk, budget)
             return later
         spread = self._spreads_reads and all(request.kind is RequestKind.READ for request in chunk)
+        spread = spread and not budget.reads_own_writes
         nearest = self.nearest and _nearest_for(self.nearest, shard, chunk, budget)
         address = nearest or nodes.pick(spread=spread)
         parts = [pack(self._tokens.command(max(0, shard.number)))] if spread and self.options.reads == "token" else []
@@ -604,21 +615,21 @@ class Policy:
                 request.finish(NoLeaderError(f"not done within {deadline_s:g} s: {last}"))
 
     # ---------------------------------------------------------------- blocking commands
-    def _pin_stream_ids(self, request: Request, budget: RetryBudget) -> Flow:
+    def _pin_stream_ids(self, request: Request, keys: dict[int, bytes], budget: RetryBudget) -> Flow:
         """Replace each ``$`` of a blocking XREAD with the stream's last id, so that a retry skips no entries."""
         argv = list(request.commands[0])
-        keys = streams_read_from_end(argv) if self.options.reads == "linearizable" else {}
-        lookups = [
-            Request([[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]], RequestKind.READ) for key in keys.values()
-        ]
-        pending: Sequence[Request] = lookups
-        while pending and not self.topology.sharded:
-            pending = yield from self._attempt(budget, self.topology.first, pending)
-        yield from self._router(budget).run(pending)
+        kind = _WRITE if self._spreads_reads else RequestKind.READ  # a stale id would bring old entries
+        lookups = {at: Request([[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]], kind) for at, key in keys.items()}
+        yield from self._run([*lookups.values()], budget)
+        if any(isinstance(lookup.reply, RaftKVError) and lookup.reply.code == "NOPERM" for lookup in lookups.values()):
+            # This form needs no other right, but cluster version 8.
+            lookups = {at: Request([[b"XREAD", b"STREAMS", key, b"+"]], kind) for at, key in keys.items()}
+            yield from self._run([*lookups.values()], budget)
         budget.renew()
-        for at, lookup in zip(keys, lookups, strict=True):
-            if isinstance(lookup.reply, list):  # XREAD itself reports any error that also affects it
-                argv[at] = lookup.reply[0][0] if lookup.reply else b"0-0"
+        for at, lookup in lookups.items():
+            entries = lookup.reply[keys[at]] if isinstance(lookup.reply, dict) else lookup.reply
+            if not isinstance(entries, Exception):  # XREAD itself reports any error that also affects it
+                argv[at] = entries[0][0] if entries else b"0-0"
         request.commands = [argv]
 
     def _block_s_max(self, request: Request, *, is_retried_pop: bool) -> float:
@@ -800,7 +811,8 @@ def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]
 
 def _nearest_for(nearest: Nearest, shard: Shard, chunk: Sequence[Request], budget: RetryBudget) -> str | None:
     """Return the nearest node if ``chunk`` only reads. A retry takes the usual route, which does not need measurements."""
-    if budget.last_error is None and all(request.kind is RequestKind.READ for request in chunk):
+    is_free = budget.last_error is None and not budget.reads_own_writes
+    if is_free and all(request.kind is RequestKind.READ for request in chunk):
         return nearest.pick(shard, chunk)
     return None
 

@@ -170,3 +170,11 @@ def test_a_blocked_command_leaves_a_failed_node(cluster, form, failure):
             assert time.monotonic() - began < 5
 
     asyncio.run(scenario())
+
+
+def test_a_pipeline_that_is_split_at_xread_still_reads_its_writes_from_the_leader():
+    driver = PolicyDriver(reads="local")
+    driver.policy.nodes.set_leader("c:3")
+    requests = [single_request(line.split()) for line in ("INCR n", "XREAD BLOCK 1 STREAMS s $", "GET n")]
+    driver.run(requests, [SESSION], [1], [[]], [None, b"1"])
+    assert driver.sent[-1] == ("c:3", ["XREAD BLOCK 1 STREAMS s 0-0", "GET n"])
