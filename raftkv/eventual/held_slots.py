@@ -126,6 +126,8 @@ class HeldSlots:
         """The state machine is outdated until it has applied this entry."""
         self.is_behind = True
         """Whether :meth:`refresh` should be called again."""
+        self.has_old_map = False
+        """Whether the applied log lacks changes of the slots that this member knew before its restart."""
         if saved is not None and (found := decode_slots(saved))[0].disk == disk:
             self._index, self._is_known, self._is_saved = found[0].index + 1, True, True
             self._adopt(found[1])
@@ -138,11 +140,13 @@ class HeldSlots:
         # A new member replays moves that did not wait for it.
         has_joined = self._is_known or self.members().get(self._node_id) in {"", self._disk}
         self.is_behind = machine.index < self._index or not (state.is_valid and has_joined)
+        numbers = state.directory.by_slot if state.is_valid and state.number is not None else ()
+        states = {number: state.eventual_states(number) for number in numbers}
+        self.has_old_map = self.is_behind and bool(self._states) and states != self._states
         if self.is_behind:
             return
-        numbers = () if state.number is None else state.directory.by_slot
         self._index, self._is_known = machine.index, True
-        if (states := {number: state.eventual_states(number) for number in numbers}) != self._states:
+        if states != self._states:
             self._adopt(states)
             self._is_saved = False
         if not self._is_saved:

@@ -21,11 +21,12 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Final, TypeAlias
 
+from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import ask_for_reads, no_rights_error
 from raftkv.branches.table import branch_id
 from raftkv.commands.registry import TABLE, Argv, lookup
-from raftkv.commands.slots import slots_of
-from raftkv.errors import AuthError, RaftKVError
+from raftkv.commands.slots import reads_all_shards, slots_of, writes_all_shards
+from raftkv.errors import AuthError, NoLeaderError, RaftKVError
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.runner import GENERAL_PATH_MAX
@@ -134,7 +135,17 @@ class Dispatcher:
             and not (client.reply_skip or client.whole_keyspace or client.strict_scripts or connection.output.withheld)
             and (tracking is None or (tracking.broadcast and not tracking.no_loop))
             and not (connection.redirects and self._routing.redirects)
+            and not self._may_miss_shards()
         )
+
+    @property
+    def _expects_all_keys(self) -> bool:
+        return self.client.whole_keyspace or self.client.assumes_unsharded
+
+    def _may_miss_shards(self) -> bool:
+        """An eventual database serves before the log is applied, which is where the node learns of the other shards."""
+        eventual = self.node.eventual if self.client.eventual else None
+        return eventual is not None and eventual.slots.has_old_map and self._expects_all_keys
 
     def commands_in(self, data: bytes) -> bytes:
         """Return the part of new input that is RESP."""
@@ -254,6 +265,10 @@ class Dispatcher:
             admit(node, client, resolved)
         except RaftKVError as error:
             return error.with_traceback(None)
+        if self._may_miss_shards() and _may_use_all_keys(resolved):
+            return NoLeaderError(
+                "this node has restarted, and needs a leader to find the other shards: nothing was done; use another node"
+            )
         return None
 
     def _waits_for_acl(self, resolved: ResolvedCommand) -> bool:
@@ -588,3 +603,8 @@ class Dispatcher:
 def _close(coroutine: Coroutine[object, object, object], _task: object) -> None:
     """A task that is cancelled before its first step never awaits its command."""
     coroutine.close()
+
+
+def _may_use_all_keys(resolved: ResolvedCommand) -> bool:
+    command = (resolved.wrapped if isinstance(resolved.wrapped, ResolvedCommand) else resolved).command
+    return reads_all_shards(command) or writes_all_shards(command) or command.name.encode() in SCRIPTS

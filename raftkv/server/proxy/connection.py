@@ -216,6 +216,10 @@ class ProxyDispatcher(Dispatcher):
             self._subscriptions.repair()
 
     # ------------------------------------------------------------ admit
+    @property
+    def _expects_all_keys(self) -> bool:
+        return True
+
     def _start_groups(self, groups: list[ScannedGroup]) -> bool:
         return self._paths is None and super()._start_groups(groups)
 

@@ -12,7 +12,7 @@ from redis.cluster import RedisCluster
 from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.shards import slot_of
-from raftkv.client import RaftKV, ResponseError
+from raftkv.client import NoLeaderError, RaftKV, ResponseError
 from tests.injected.faults import hold_moves
 from tests.integration.cli.test_shards import shards
 from tests.integration.eventual.nodes import cluster_wait
@@ -264,3 +264,26 @@ def test_a_spread_database_outlasts_unsharding_and_flushall_finds_it_from_one_on
     sharded.add(2)
     assert content(proxy) == expected
     assert node_of(sharded, 2).dbsize() > 5
+
+
+def test_a_node_that_restarts_without_a_leader_does_not_take_its_shard_for_all(make_sharded):
+    sharded = make_sharded(2, nodes=3, fsync="no", proxy=True)
+    shards(sharded, "eventual", 1)
+    here, there = sharded.key_in(0), sharded.key_in(1)
+    cluster_wait(lambda: node_of(sharded, 0).execute_command("CRDT.TOKEN"), "the mode")
+    proxy_of(sharded).mset({here: 1, there: 1})
+    sharded[0].kill(0, 1, 2)
+    sharded[0].start(0)
+    cluster_wait(lambda: proxy_of(sharded).incr(here), "a write without a leader")
+    with sharded.connect_proxy() as proxy, RaftKV(sharded[0].addresses[:1], db=1, deadline_s=1) as client:
+        proxy.request("SELECT", 1)
+        for line in ("DBSIZE", "KEYS *", "SCAN 0", "FLUSHDB", "FLUSHALL", "EVAL return(redis.call('DBSIZE')) 0"):
+            assert "find the other shards" in str(proxy.call(*line.split()))
+        for atomic in (False, True):
+            with pytest.raises(redis.RedisError, match="find the other shards"):
+                proxy_of(sharded).pipeline(transaction=atomic).get(here).dbsize().execute()
+        for call in (client.dbsize, client.flushdb):
+            with pytest.raises(NoLeaderError):
+                call()
+        sharded.heal()
+        wait_until(lambda: proxy.call("DBSIZE") == 2, "all keys")
