@@ -33,10 +33,11 @@ from raftkv.history.state import History
 from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.machine.alarms import needs_free_memory, takes_space
-from raftkv.machine.batch import Group
+from raftkv.machine.batch import Group, SessionRequest
 from raftkv.machine.components import control_group
 from raftkv.machine.plugins import Plugin, Plugins
 from raftkv.machine.runner import Runner
+from raftkv.machine.sessions import SessionError
 from raftkv.machine.settings import KeyspaceSettings, Setting
 from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.state import ShardState
@@ -66,6 +67,7 @@ LOCKS_HELD: Final = (
     "this definition cannot change while a transaction across shards is prepared; nothing was done. "
     "RAFT.SHARDS STATUS lists those in doubt"
 )
+_SHARD_BYTES: Final = 2
 _UNREADABLE: Final = "this change of the catalog cannot be read"
 
 
@@ -153,6 +155,11 @@ class TablesCopy(Version11Copy, frozen=True, tag=True):
 AnyCopy: TypeAlias = Copy | ExtendedCopy | Version10Copy | Version11Copy | TablesCopy
 Order: TypeAlias = Run | ChangePlugins | AddScripts | CacheScript | AnyCopy
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
+
+
+def request_name(shard: int, request: SessionRequest) -> bytes:
+    """Name a session request. The names from one shard sort by the log index of their session, and then by sequence."""
+    return shard.to_bytes(_SHARD_BYTES) + request.session + request.sequence.to_bytes(8)
 
 
 def catalog_group(order: Order) -> Group:
@@ -257,6 +264,8 @@ class _State(Struct, array_like=True):
     deleted: list[bytes] = []
     replies: dict[bytes, bytes] = {}
     """By request, oldest first. The sessions cannot keep them, because they are in the logs of other shards."""
+    forgotten: dict[bytes, bytes] = {}
+    """By shard, the highest request whose reply was dropped. Any request up to it may have run."""
 
 
 class Host(Protocol):
@@ -315,6 +324,7 @@ class Catalog:
         """Make a restored shard accept a full copy, because shard 0 may have been restored to an earlier point."""
         if self._host.shards.number:
             self._state = _State()
+        self._state.replies, self._state.forgotten = {}, {}  # a restore ends all sessions, and reuses log indexes
 
     def apply(self, context: Context, args: Argv) -> Reply:
         order = _decode_order(context, args)
@@ -383,8 +393,8 @@ class Catalog:
         version = min(context.version, V9) if order.as_version_9 else context.version
         _check_command(command, context.version, version)
         context.keyspace[order.database]  # raises for an invalid number
-        if order.request in state.replies:
-            return Raw(state.replies[order.request])
+        if (kept := self._kept_reply(order.request)) is not None:
+            return Raw(kept)
         if not order.is_strict and (reply := self._reply_to_repetition(command.full_name, argv, library.functions)):
             return reply
         runner = self._host.runner
@@ -409,7 +419,7 @@ class Catalog:
         return reply
 
     def _change_plugins(self, context: Context, order: ChangePlugins) -> Reply:
-        if (reply := self._state.replies.get(order.request)) is None:
+        if (reply := self._kept_reply(order.request)) is None:
             try:
                 reply = order.refusal or encode(self._host.plugins.change(context, order.args), 2)
             except CommandError as error:
@@ -418,12 +428,23 @@ class Catalog:
             self._keep_reply(order.request, Raw(reply))
         return Raw(reply)
 
+    def _kept_reply(self, request: bytes) -> bytes | None:
+        """Return the reply to an earlier attempt, or None if there was none. Raises SessionError if that is unknown."""
+        reply = self._state.replies.get(request)
+        if request and reply is None and request <= self._state.forgotten.get(request[:_SHARD_BYTES], b""):
+            raise SessionError(
+                "the session is too old to change definitions: open a new one; a request in doubt may have been applied"
+            )
+        return reply
+
     def _keep_reply(self, request: bytes, reply: Reply) -> None:
         if request:
-            replies = self._state.replies
+            replies, forgotten = self._state.replies, self._state.forgotten
             replies[request] = bytes(encode(reply, 2))
             if len(replies) > REPLIES_MAX:
-                del replies[next(iter(replies))]
+                del replies[oldest := next(iter(replies))]
+                shard = oldest[:_SHARD_BYTES]
+                forgotten[shard] = max(oldest, forgotten.get(shard, b""))
 
     def _reply_to_repetition(self, name: str, argv: Argv, functions: dict[bytes, bytes]) -> Reply:
         """Return the reply to a command whose effect is already there, or None.
@@ -480,7 +501,8 @@ class Catalog:
 
     def packed(self) -> bytes:
         state = self._state
-        fields = astuple(state)[: None if state.replies else -1]  # which gives the digests of cluster version 10
+        # Leaving out the empty tables gives the digests of cluster version 10.
+        fields = astuple(state)[: 3 + bool(state.replies) + bool(state.forgotten)]
         return encode_msgpack(fields) if state.changes or state.generation else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:

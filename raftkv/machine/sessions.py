@@ -48,6 +48,9 @@ size may therefore cause others to be dropped, or replicas with and without the 
 IDLE_MS: Final = 60_000
 """A client acknowledges a reply only with its next request. After this time, a large one gives way to newer ones."""
 DROPPED_REPLY: Final = b"-UNKNOWN the request has run, but its reply was dropped for lack of memory\r\n"
+UNKNOWN_SESSION: Final = (
+    "the session is unknown or has expired: open a new one; a request in doubt may have been applied"
+)
 COLLECT_PER_ENTRY: Final = 16
 """The maximum number of expired sessions that one entry removes."""
 RESULT: Final = b"RAFT.RESULT"
@@ -133,8 +136,7 @@ class Sessions:
         session = self.by_id.pop(run.session, None)
         if session is None or session.used_ms + session.ttl_ms <= now_ms:
             self._uncount(session)
-            msg = "the session is unknown or has expired: open a new one; a request in doubt may have been applied"
-            raise SessionError(msg)
+            raise SessionError(UNKNOWN_SESSION)
         self.by_id[run.session] = session
         session.used_ms = now_ms
         if run.acknowledged > session.acknowledged:

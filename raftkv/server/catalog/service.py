@@ -9,14 +9,15 @@ from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import SessionRequest
-from raftkv.machine.catalog import ChangePlugins
+from raftkv.machine.catalog import ChangePlugins, request_name
+from raftkv.machine.sessions import ANONYMOUS, UNKNOWN_SESSION, SessionError
 from raftkv.machine.settings import Changes
 from raftkv.machine.users import UserTable
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.serialization import encode_msgpack
 from raftkv.server.access import AclReplicator
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.catalog.scripts import ScriptSharing
+from raftkv.server.client_state import completed
 from raftkv.server.runtime import Component
 from raftkv.server.shards import Done, ShardService
 
@@ -43,16 +44,24 @@ class CatalogService(Component):
         """
         if [*map(bytes.upper, argv[:2])] == [b"SCRIPT", b"LOAD"]:
             return Raw(await self._shards.spawn(self._scripts.load(database, argv)))
-        request = self._name_of(session)
+        request = await self._name_of(session)
         return Raw(await self._shards.spawn(self._control.run(database, argv, is_strict=is_strict, request=request)))
 
     async def change_plugins(self, args: Argv, session: SessionRequest | None, refusal: bytes = b"") -> int:
         """See :meth:`CatalogControl.change_plugins`."""
-        order = ChangePlugins(args, self._name_of(session), refusal)
+        order = ChangePlugins(args, await self._name_of(session), refusal)
         return await self._shards.spawn(self._control.change_plugins(order))
 
-    def _name_of(self, request: SessionRequest | None) -> bytes:
-        return b"" if request is None else encode_msgpack((self._shards.number, request.session, request.sequence))
+    async def _name_of(self, request: SessionRequest | None) -> bytes:
+        """The session must exist, because a made-up ID could make shard 0 take all real ones for too old."""
+        if request is None or request.session == ANONYMOUS:
+            return b""
+        replica = self._shards.control.replica
+        if request.session not in replica.machine.sessions.by_id:
+            await completed(replica.read_barrier)
+            if request.session not in replica.machine.sessions.by_id:
+                raise SessionError(UNKNOWN_SESSION)
+        return request_name(self._shards.number, request)
 
     async def share_scripts(self, digests: list[bytes], texts: Mapping[bytes, bytes]) -> set[bytes]:
         """See :meth:`ScriptSharing.share`."""
