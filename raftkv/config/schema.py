@@ -560,7 +560,7 @@ class SettingsSchema:
     digest_interval: int = _setting(
         4_096,
         Integer(1, INT31_MAX),
-        "Log entries between comparisons of replica state digests. Limited to 0.5% of a core, but done at least every ten minutes.",
+        "Log entries between comparisons of replica state digests. Limited to 0.5% of a core, but done every ten minutes unless a snapshot needs the RAM.",
     )
 
     databases: dict[str, int] = _setting(

@@ -87,6 +87,12 @@ def test_source_files_that_a_page_names_exist(page: Path):
     assert [name for name in sorted(files) if not any(path.endswith("/" + name) for path in SOURCES)] == []
 
 
+def test_the_tests_of_the_guarantees_exist():
+    named = re.findall(r"`(tests/\S+\.py)::(\w+)`", prose(ROOT / "docs" / "guarantees.md"))
+    assert len(named) > 10
+    assert [name for file, name in named if f"def {name}(" not in (ROOT / file).read_text(encoding="utf-8")] == []
+
+
 def test_the_architecture_page_names_every_package():
     text = OVERVIEW.read_text(encoding="utf-8")
     packages = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py")]

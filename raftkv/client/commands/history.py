@@ -50,7 +50,7 @@ class Version:
     time: datetime
     """The time of the log entry, in UTC."""
     cause: str
-    """The name of the command in lower case, or ``baseline``, ``expired``, ``hexpired`` or ``evicted``."""
+    """The name of the command in lower case, or ``baseline``, ``expired``, ``hexpired``, ``evicted`` or ``moved``."""
     type: str
     """The key's type as TYPE reports it; ``none`` if the key was removed."""
     bytes: int
