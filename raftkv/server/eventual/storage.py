@@ -11,7 +11,8 @@ from typing import Final
 from persistence.errors import CorruptionError
 from persistence.files import Files
 from persistence.inspect import Gap, records
-from persistence.snapshots import SnapshotMeta, SnapshotStore, read_content
+from persistence.snapshot_file import read_content
+from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
 from raftkv.config import Settings
 from raftkv.consensus.snapshots.fork import ForkedWriter
