@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run test test-extended test-docker test-kubernetes check lint types unit docs dist image bench soak sanitize frameworks fuzz \
   lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies downloads programs \
   test-all all-tests other-builds short-tests short-sanitize short-without-c short-image-python arm wheels \
-  dependencies editable-wheel
+  bytecode environment dependencies editable-wheel
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{sub("%", "PART", $$1); printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -85,9 +85,10 @@ short-image-python:
 # Importing only the files that have quick tests saves each worker half a minute. tests/conftest.py sets the marker.
 QUICK = tests/unit tests/compatibility $$(grep -rl --include='test_*.py' mark.quick tests/integration tests/simulation)
 
+# Many tests wait for a timeout or a process, so there are three workers for two cores.
 quick-tests: $(TOOLS)
 	@echo "collecting and running the quick tests"
-	@$(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 -m 'quick and not soak' $(QUICK)
+	@$(BIN)/python -m pytest --numprocesses $$(($(WORKERS) * 3 / 2)) --timeout 600 -m 'quick and not soak' $(QUICK)
 
 # Cluster tests wait for half of their time, so there are three workers for two cores. One more runs simulations in the
 # time that is still left (tests/conftest.py).
@@ -270,7 +271,6 @@ system-packages:
 
 # Install the build tools first and disable build isolation, which would ignore their locked versions.
 # Most modules of the dependencies are never imported, so they are not precompiled.
-# An environment of another Python version is replaced, because `venv` would keep its interpreter.
 # The stamp file lets later runs skip the installation until a prerequisite changes.
 INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile --no-build-isolation --upgrade \
   $(LOCK:%=--constraint %)
@@ -278,9 +278,7 @@ BUILD_INPUTS := pyproject.toml release/extension.py $(LOCK) $(shell find raftkv 
 $(INSTALLED): $(BUILD_INPUTS)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("raftkv needs Python 3.11 or newer: PYTHON=...")'
 	@echo "creating the virtual environment $(VENV)"
-	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
-	@$(PYTHON) -m venv $(VENV)
-	@$(INSTALL) pip setuptools
+	@+$(call beside,bytecode,environment)
 	@+$(call beside,editable-wheel,dependencies)
 	@$(INSTALL) --no-deps --force-reinstall $(VENV)/wheel/*.whl
 	@touch $@
@@ -291,10 +289,18 @@ install-declared = $(BIN)/python -c 'import tomllib; project = tomllib.load(open
   $(INSTALL) --requirement $(VENV)/wanted.txt
 
 # Without bytecode, every node would compile raftkv at its start.
+bytecode:
+	@$(PYTHON) -m compileall -q raftkv persistence chaos
+
+# An environment of another Python version is replaced, because `venv` would keep its interpreter.
+environment:
+	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
+	@$(PYTHON) -m venv $(VENV)
+	@$(INSTALL) pip setuptools
+
 dependencies:
 	@echo "installing the dependencies"
 	@$(call install-declared,sum((extras[name] for name in extras.keys() - {"all", "dev"}), project["dependencies"]))
-	@$(BIN)/python -m compileall -q raftkv persistence chaos
 
 # This only builds, because two pips cannot safely change one environment at the same time.
 editable-wheel:

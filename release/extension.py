@@ -27,7 +27,18 @@ class BuildExtension(build_ext):  # type: ignore[misc]  # setuptools is not type
     def build_extension(self, extension: Extension) -> None:
         compile_serially = self.compiler.compile
 
+        def precompile_python_h(options: dict[str, Any]) -> str:
+            """Parsing it again takes most of the time of a small file. Setuptools compiles only names with .c."""
+            header = Path(self.build_temp, "python_h.c")
+            header.parent.mkdir(parents=True, exist_ok=True)
+            header.write_text("#define PY_SSIZE_T_CLEAN\n#include <Python.h>\n", encoding="ascii")
+            (compiled,) = compile_serially([str(header)], extra_preargs=["-x", "c-header"], **options)
+            Path(compiled).replace(f"{header}.gch")
+            return str(header)
+
         def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
+            if LTO in options["extra_postargs"]:  # the second attempt does without
+                options["extra_preargs"] = ["-include", precompile_python_h(options)]
             with ThreadPoolExecutor(self.parallel or os.cpu_count()) as pool:
                 return list(pool.map(lambda source: compile_serially([source], **options)[0], sources))
 

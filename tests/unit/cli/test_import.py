@@ -7,12 +7,14 @@ import time
 
 from typer.testing import CliRunner
 
+from raftkv.admin import endpoint
 from raftkv.cli.app import app
 from raftkv.migration.live import importer
 
 
 def test_an_unreachable_node_is_reported_quickly(tmp_path, monkeypatch, closed_port):
     monkeypatch.setattr(importer, "FIRST_REPLY_S", 0.3)
+    monkeypatch.setattr(endpoint, "START_S", 0.3)
     file = tmp_path / "commands.aof"
     file.write_bytes(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n")
     began = time.monotonic()
