@@ -11,10 +11,10 @@ from typing import Final
 from raftkv.client import RaftKV
 from raftkv.migration.live.definitions import BRANCH
 from raftkv.protocol.decoder import ResponseError
+from raftkv.store.import_keys import is_import_key
 from raftkv.store.keyspace import DATABASES
 from raftkv.store.rdb.reader import Skipped
 
-KEY_PREFIX: Final = b"raftkv:import:"
 _STATE_KEYS_MAX: Final = 100
 
 
@@ -23,7 +23,7 @@ def _holds_only_state(client: RaftKV[bytes]) -> bool:
     try:
         size = client.dbsize()
         keys = client.scan_iter(count=20_000) if 0 < size <= _STATE_KEYS_MAX else ()
-        return size == sum(key.removeprefix(b"{").startswith(KEY_PREFIX) for key in keys)
+        return size == sum(map(is_import_key, keys))
     except ResponseError:
         return False
 

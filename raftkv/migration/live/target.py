@@ -28,10 +28,10 @@ from raftkv.client.policy import Request, RequestKind
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.migration.live.state_database import KEY_PREFIX
 from raftkv.migration.mirror import LIBRARIES, KeyRef, MirrorBatch, MirrorUnion, Step, is_key
 from raftkv.migration.search_indexes import is_already_removed
 from raftkv.protocol.decoder import ResponseError
+from raftkv.store.import_keys import IMPORT_PREFIX
 from raftkv.store.keyspace import DATABASES
 
 TRANSACTION_BYTES_MAX: Final = 32 << 20
@@ -103,7 +103,7 @@ class Target:
         homes: Sequence[int] = range(DATABASES - 1, -1, -1),
     ) -> None:
         self._is_eventual = cache(lambda number: _is_eventual(client_of(number)))
-        manifests = [KEY_PREFIX + item.encode() for item in (*aliases, name)]
+        manifests = [IMPORT_PREFIX + item.encode() for item in (*aliases, name)]
         homes = [number for number in homes if not self._is_eventual(number)] or [0]
         earlier = (
             (number, manifest)

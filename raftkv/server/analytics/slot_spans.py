@@ -17,6 +17,7 @@ from msgspec import Struct
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
+from raftkv.store.import_keys import is_import_key
 from raftkv.store.placement import Placement
 from raftkv.store.slots import key_slot
 
@@ -88,7 +89,9 @@ class SlotSpans:
         return [span for span in self._spans.values() if self._now - span.seen_at < FORGET_S]
 
     def record_transaction(self, database: int, commands: Sequence[Argv]) -> None:
-        self.record(database, _keys_of(commands), "transaction")
+        # A live import's batch can be longer than what is examined, but it ends with one of the import's own keys.
+        if not any(map(is_import_key, _keys_of(commands[-1:]))):
+            self.record(database, _keys_of(commands), "transaction")
 
     def record_script(self, database: int, declared: Sequence[bytes], calls: Sequence[Argv]) -> None:
         self._credit -= 1 + len(calls)
@@ -98,9 +101,9 @@ class SlotSpans:
             self.record(database, [*keys, *declared[:KEYS_MAX]], "script with undeclared keys")
 
     def record(self, database: int, keys: Sequence[bytes], kind: Kind) -> None:
-        """Count a request if its keys are in several slots."""
+        """Count a request if its keys are in several slots. A live import needs no placement rule, so it is left out."""
         keys = keys[: 2 * KEYS_MAX]
-        if len({*map(key_slot, keys)}) < 2:
+        if len({*map(key_slot, keys)}) < 2 or any(map(is_import_key, keys)):
             return
         prefixes = tuple(sorted({*map(prefix_of, keys)})[:PREFIXES_MAX])
         if (span := self._spans.get(name := (database, prefixes))) is None:

@@ -46,6 +46,16 @@ def test_only_requests_in_several_slots_count():
     assert found(sampler) == []
 
 
+def test_the_requests_of_a_live_import_do_not_count():
+    sampler = Sampler(0, Random(0))
+    sampler.offer(3, [words("EXISTS raftkv:import:db:6379 raftkv:import:db:6379:owner")])
+    for length in (2, 2 * KEYS_MAX):
+        batch = [words(f"SET user{number} x") for number in range(length)]
+        sampler.spans.record_transaction(15, [*batch, words("PERSIST raftkv:import:db:6379:owner")])
+    sampler.offer(0, [words("MGET raftkv:a raftkv:b")])
+    assert found(sampler) == [(0, (b"raftkv:",), ["command"], 1)]
+
+
 def test_rare_prefixes_make_room_for_others():
     sampler = Sampler(0, Random(0))
     sampler.offer(0, [words("MGET rq:a rq:b")] * 2)
