@@ -31,6 +31,13 @@ LINEAGE: Final = b"lineage"
 EPOCHS_MAX: Final = 256
 """After more leaders than this have failed to reach the storage, the next one begins a new timeline."""
 _NEVER_MS: Final = 2**63 - 1
+TIMELINE_BYTES: Final = 4
+"""A timeline's ID is this many random bytes in hex, and then the number of shard recoveries before it, if any."""
+
+
+def recoveries_before(timeline: str) -> int:
+    count = timeline[2 * TIMELINE_BYTES :]
+    return int(count) if count.isdecimal() else 0
 
 
 class Epoch(Struct, frozen=True, array_like=True):

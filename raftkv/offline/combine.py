@@ -140,7 +140,7 @@ class _Sources:
         self.candidates: list[Candidate] = []
         found = list(self._load_all(sources, numbers))
         # A shard's other sources are fallbacks.
-        newest = {item.part.number: trace for _, item, trace in sorted(found, key=lambda row: row[1].part.index)}
+        newest = {item.part.number: trace for _, item, trace in sorted(found, key=lambda row: row[1].position)}
         cut = latest_consistent(newest) or {number: trace.stretches[-1] for number, trace in newest.items()}
         self.stamps = {number: stretch.stamp_ms for number, stretch in cut.items()}
         for path, item, trace in found:

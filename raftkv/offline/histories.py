@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from persistence.storage import Storage, is_directory
 from raftkv.errors import RaftKVError
-from raftkv.machine.lineage import Epoch
+from raftkv.machine.lineage import Epoch, recoveries_before
 from raftkv.offline.backup import format_timestamp, translate_errors
 from raftkv.offline.manifest import MANIFEST, is_sharded_backup
 from raftkv.offline.repository import group_name
@@ -46,6 +46,8 @@ class _Life(NamedTuple):
 
     def is_succeeded_by(self, other: _Life) -> bool:
         """Return whether ``other`` replaced this one after its end. Without an archive, signs of life are far apart."""
+        if _is_recovery_of(other.cluster, self.cluster):  # the shards leave the old timeline one by one
+            return self.end_ms < min(other.end_ms, other.start_ms + CLAIM_SILENCE_MS)
         if not _may_replace(other.cluster, self.cluster):
             return False
         rivals = (life for life in other.ancestors if life.cluster is not self.cluster)
@@ -80,6 +82,13 @@ def _have_same_id(one: StoredCluster, other: StoredCluster) -> bool:
     return bool(ours & theirs)
 
 
+def _is_recovery_of(new: StoredCluster, old: StoredCluster) -> bool:
+    """Return whether ``new`` is a history of the same sharded cluster, after the recovery of a further shard."""
+    after, before = new.groups[0], old.groups[0]
+    is_later = recoveries_before(after.timeline) > recoveries_before(before.timeline)
+    return is_later and after.directory_id == before.directory_id
+
+
 def _claimed_epochs(cluster: StoredCluster, shard: int = 0) -> list[tuple[Epoch, ...]]:
     """Return the latest leaders that each claim of a shard lists, oldest first."""
     found = (claims for group, claims in cluster.claims.items() if (group.shard or 0) == shard)
@@ -110,6 +119,8 @@ def _node(epoch: Epoch) -> str:
 
 def _takeovers(parent: StoredCluster, timeline: StoredCluster) -> Iterator[int]:
     """Yield when nodes that a timeline does not know began to write to its parent. They may have been the copy."""
+    if _is_recovery_of(timeline, parent):  # a recovered shard forgets its leaders
+        return
     for shard in {group.shard or 0 for group in timeline.groups}:
         if known := {epoch for epochs in _claimed_epochs(timeline, shard) for epoch in epochs}:
             nodes = {*map(_node, known)}

@@ -84,6 +84,11 @@ class Candidate(NamedTuple):
     state: ShardState
     progress: Progress
 
+    @property
+    def position(self) -> tuple[int, int, int]:
+        """Sorts sources by shard, and those of one shard oldest first."""
+        return self.part.number, self.state.directory.recoveries(self.part.number), self.part.index
+
 
 class OwnershipError(RaftKVError):
     """The sources do not give every slot exactly one owner."""
@@ -114,9 +119,9 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
     Raises OwnershipError if there are such slots, unless ``accept_lost`` is set, and RaftKVError if the sources do not
     belong together.
     """
-    ordered = sorted(candidates, key=lambda item: (item.part.number, item.part.index))
+    ordered = sorted(candidates, key=lambda item: item.position)
     newest = {item.part.number: at for at, item in enumerate(ordered)}
-    points = {(item.part.number, item.part.index) for item in ordered}
+    points = {item.position for item in ordered}
     if len(points) < len(ordered) or 0 not in newest or len({item.state.directory.id for item in ordered}) > 1:
         found = ", ".join(f"{part.source} is shard {part.number} at entry {part.index}" for part, *_ in candidates)
         raise RaftKVError(
@@ -165,7 +170,7 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
 
 
 def _cut(candidates: Sequence[Candidate]) -> dict[int, Progress]:
-    return {item.part.number: item.progress for item in sorted(candidates, key=lambda item: item.part.index)}
+    return {item.part.number: item.progress for item in sorted(candidates, key=lambda item: item.position)}
 
 
 def inconsistencies(candidates: Sequence[Candidate]) -> list[Conflict]:

@@ -130,6 +130,10 @@ class Directory(Struct, frozen=True):
         """Whether a plan is in progress, a database is being spread or a shard is joining."""
         return bool(self.plan) or self.spreading is not UNSET or any(shard.state == "joining" for shard in self.shards)
 
+    def recoveries(self, number: int) -> int:
+        """Return how often a shard was recovered. Each time, it may have reused log indexes."""
+        return sum(shard == number for shard, _ in self.abandoned or ())
+
     def shard(self, number: int) -> Shard | None:
         """Return the shard with this number, if there is one."""
         return next((shard for shard in self.shards if shard.number == number), None)

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.machine.lineage import Epoch, Fork, Lineage
+from raftkv.machine.lineage import TIMELINE_BYTES, Epoch, Fork, Lineage, recoveries_before
 from raftkv.server.client_state import PendingGroup
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.disk import last_up_to_term, stamp_after
@@ -56,7 +56,18 @@ class Epochs:
     def fork(self, lineage: Lineage, at: Fork, reason: str, timeline: str | None = None) -> None:
         """Leave the timeline of ``lineage``, if that is still current, for a new one or for ``timeline``."""
         if lineage.epochs and lineage == self._node.machine.lineage.current and self._may_propose():
-            self._propose(lineage.fork(secrets.token_hex(4) if timeline is None else timeline, at), reason)
+            if timeline is None:
+                timeline = f"{secrets.token_hex(TIMELINE_BYTES)}{self._recoveries or ''}"
+            self._propose(lineage.fork(timeline, at), reason)
+
+    def predates_recovery(self, lineage: Lineage) -> bool:
+        """Return whether the timeline may hold entries that the recovery of a shard has given up."""
+        return recoveries_before(lineage.timeline) < self._recoveries
+
+    @property
+    def _recoveries(self) -> int:
+        shards = self._node.machine.shards
+        return 0 if shards.number is None else len(shards.directory.abandoned or ())
 
     def _new_epoch(self, lineage: Lineage, term: int) -> Epoch:
         core, settings = self._raft.replica.core, self._node.settings
@@ -94,7 +105,7 @@ class Epochs:
                 self._retry_at = node.clock.monotonic() + RETRY_S
             elif fork_reason:
                 node.log.warning(
-                    "NEW TIMELINE: the disks of this cluster were copied, or have returned to a snapshot",
+                    "NEW TIMELINE: the disks of this cluster were copied or have returned to a snapshot, or a shard was recovered",
                     timeline=new.timeline,
                     reason=fork_reason,
                 )

@@ -217,6 +217,9 @@ class OffsiteCopies(Component):
     def _agrees_on_timeline(self, lineage: Lineage, now: float) -> bool:
         """Begin a new timeline or follow shard 0 to one, as needed. Return False if this shard must wait for that."""
         if not self._node.shards.number:
+            if self._epochs.predates_recovery(lineage):
+                self._epochs.fork(lineage, Fork(0, self._node.clock.wall_ms()), "a shard was recovered")
+                return False
             if self._conflict is not None and self._role is not None:
                 self._epochs.fork(self._role.lineage, self._conflict.fork, self._conflict.message)
             for number, status in self._shards.items():
