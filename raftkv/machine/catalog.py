@@ -68,6 +68,8 @@ LOCKS_HELD: Final = (
     "RAFT.SHARDS STATUS lists those in doubt"
 )
 _SHARD_BYTES: Final = 2
+_LOG_BYTES: Final = 4
+"""A request's name begins with its shard and that shard's number of recoveries, which together identify a log."""
 _UNREADABLE: Final = "this change of the catalog cannot be read"
 
 
@@ -157,9 +159,9 @@ Order: TypeAlias = Run | ChangePlugins | AddScripts | CacheScript | AnyCopy
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 
-def request_name(shard: int, request: SessionRequest) -> bytes:
-    """Name a session request. The names from one shard sort by the log index of their session, and then by sequence."""
-    return shard.to_bytes(_SHARD_BYTES) + request.session + request.sequence.to_bytes(8)
+def request_name(shard: int, request: SessionRequest, recoveries: int = 0) -> bytes:
+    """Name a session request. The names from one log sort by the index of their session, and then by sequence."""
+    return shard.to_bytes(_SHARD_BYTES) + recoveries.to_bytes(2) + request.session + request.sequence.to_bytes(8)
 
 
 def catalog_group(order: Order) -> Group:
@@ -265,7 +267,7 @@ class _State(Struct, array_like=True):
     replies: dict[bytes, bytes] = {}
     """By request, oldest first. The sessions cannot keep them, because they are in the logs of other shards."""
     forgotten: dict[bytes, bytes] = {}
-    """By shard, the highest request whose reply was dropped. Any request up to it may have run."""
+    """By log, the highest request whose reply was dropped. Any request up to it may have run."""
 
 
 class Host(Protocol):
@@ -430,8 +432,11 @@ class Catalog:
 
     def _kept_reply(self, request: bytes) -> bytes | None:
         """Return the reply to an earlier attempt, or None if there was none. Raises SessionError if that is unknown."""
-        reply = self._state.replies.get(request)
-        if request and reply is None and request <= self._state.forgotten.get(request[:_SHARD_BYTES], b""):
+        replies, shard = self._state.replies, request[:_SHARD_BYTES]
+        recoveries = range(self._host.shards.directory.recoveries(int.from_bytes(shard)))  # a session can outlast them
+        names = request, *(shard + count.to_bytes(2) + request[_LOG_BYTES:] for count in recoveries)
+        reply = next((replies[name] for name in names if name in replies), None)
+        if request and reply is None and request <= self._state.forgotten.get(request[:_LOG_BYTES], b""):
             raise SessionError(
                 "the session is too old to change definitions: open a new one; a request in doubt may have been applied"
             )
@@ -443,8 +448,8 @@ class Catalog:
             replies[request] = bytes(encode(reply, 2))
             if len(replies) > REPLIES_MAX:
                 del replies[oldest := next(iter(replies))]
-                shard = oldest[:_SHARD_BYTES]
-                forgotten[shard] = max(oldest, forgotten.get(shard, b""))
+                log = oldest[:_LOG_BYTES]
+                forgotten[log] = max(oldest, forgotten.get(log, b""))
 
     def _reply_to_repetition(self, name: str, argv: Argv, functions: dict[bytes, bytes]) -> Reply:
         """Return the reply to a command whose effect is already there, or None.

@@ -61,7 +61,8 @@ class CatalogService(Component):
             await completed(replica.read_barrier)
             if request.session not in replica.machine.sessions.by_id:
                 raise SessionError(UNKNOWN_SESSION)
-        return request_name(self._shards.number, request)
+        number = self._shards.number
+        return request_name(number, request, replica.state.directory.recoveries(number))
 
     async def share_scripts(self, digests: list[bytes], texts: Mapping[bytes, bytes]) -> set[bytes]:
         """See :meth:`ScriptSharing.share`."""
