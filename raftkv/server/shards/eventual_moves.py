@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.shards.admission import AHEAD_MS_MAX
 from raftkv.server.shards.messages import CHECK_VACANT, HOLDINGS, Holdings, RangeSizes
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
@@ -73,10 +74,21 @@ class EventualMoves:
 
     # ------------------------------------------------------------ the leaders
     async def prepare(self, first: int, last: int, target: int) -> None:
-        """Raise RaftKVError if a member of either shard would hold up the move."""
+        """Raise RaftKVError if a member of either shard would hold up the move, or if keys would expire early."""
         if self._numbers():
-            await self._rpc.request(target, CHECK_VACANT, (first, last), 2 * TIMEOUT_S)
+            theirs_ms = await self._rpc.request(target, CHECK_VACANT, (first, last), 2 * TIMEOUT_S)
             await self._catch_up(first, last)
+            # In either direction, because the timestamps of moved keys raise the target's time.
+            if (apart_ms := abs(theirs_ms - self._ahead_ms())) > AHEAD_MS_MAX:
+                raise BusyError(
+                    f"the times of the two shards' eventual databases differ by {apart_ms / 1000:.0f} s, so keys would "
+                    "expire early. Synchronize the clocks of all hosts; the move goes on once they reach the later time"
+                )
+
+    def _ahead_ms(self) -> int:
+        """A hybrid clock stays ahead after its host's clock has been set back."""
+        clock = self._slots().store.clock
+        return clock.peek_ms() - clock.wall_ms()
 
     async def export(self, move: int, first: int, last: int) -> Iterator[list[bytes]]:
         """Collect all writes to frozen slots, and return their keys as the operations of some parts."""
@@ -94,10 +106,11 @@ class EventualMoves:
                 return
         raise BusyError(f"it waits for the writes of {', '.join(found)} to eventual databases; see CRDT.STATUS")
 
-    async def _check_vacant(self, first: int, last: int) -> None:
+    async def _check_vacant(self, first: int, last: int) -> int:
         await self._replica.barrier()
         if names := [name for name, item in (await self._ask_members(first, last)).items() if item.has_foreign_keys]:
             raise BusyError(f"it waits for {', '.join(names)} to delete old copies of eventual keys")
+        return self._ahead_ms()
 
     async def _ask_members(self, first: int, last: int) -> dict[str, Holdings]:
         status = self._replica.status()

@@ -205,8 +205,10 @@ class Holdings(Struct, frozen=True):
 
 
 HOLDINGS: Final = Method[tuple[Slot, Slot], Holdings]("holdings", tuple[Slot, Slot], Holdings)
-CHECK_VACANT: Final = Method[tuple[Slot, Slot], None]("vacant", tuple[Slot, Slot], None, leader_only=True)
-"""Fails unless every member of the shard is rid of the eventual keys that it once had in these slots."""
+CHECK_VACANT: Final = Method[tuple[Slot, Slot], int]("vacant", tuple[Slot, Slot], int, leader_only=True)
+"""Fails unless every member of the shard is rid of the eventual keys that it once had in these slots. Returns how many
+milliseconds the time of its eventual databases is ahead of its clock.
+"""
 CHECK_UNUSED: Final = Method[DatabaseNumber, None]("unused", DatabaseNumber, None, leader_only=True)
 RESERVE: Final = Method[DatabaseNumber, None]("reserve", DatabaseNumber, None, leader_only=True)
 

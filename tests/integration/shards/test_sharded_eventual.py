@@ -12,6 +12,7 @@ from redis.cluster import RedisCluster
 from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.shards import slot_of
+from chaos.trouble import JumpingClock
 from raftkv.client import NoLeaderError, RaftKV, ResponseError
 from tests.injected.faults import hold_moves
 from tests.integration.cli.test_shards import shards
@@ -287,3 +288,23 @@ def test_a_node_that_restarts_without_a_leader_does_not_take_its_shard_for_all(m
                 call()
         sharded.heal()
         wait_until(lambda: proxy.call("DBSIZE") == 2, "all keys")
+
+
+@pytest.mark.parametrize("target", [0, 1])
+def test_no_move_expires_keys_after_the_clock_of_one_shard_was_ahead(make_sharded, tmp_path, target):
+    sharded, clock = make_sharded(2, fsync="no", proxy=True), JumpingClock(tmp_path / "skew")
+    shards(sharded, "eventual", 1)
+    keys, proxy = [sharded.key_in(0), sharded.key_in(1)], proxy_of(sharded)
+    sharded[1].kill(0)
+    clock.set_offset(3600)
+    sharded[1].start_patched(0, clock.patch)
+    sharded[1].wait_ready()
+    for key in keys:
+        cluster_wait(lambda key=key: proxy.set(key, 1, ex=600), "a write")
+    clock.set_offset(0)
+    sharded.move_key(keys[1 - target], target, wait=False)
+    wait_until(
+        lambda: "eventual databases" in sharded.status()["last_error"] or sharded.owner(keys[1 - target]) == target,
+        "the move or its refusal",
+    )
+    assert proxy.mget(keys) == [b"1", b"1"]
