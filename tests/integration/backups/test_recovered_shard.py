@@ -32,6 +32,8 @@ def test_the_longer_log_of_the_old_members_is_not_taken_for_the_newer(make_shard
     cluster = make_sharded(2, backup_to=prefix, archive_dir=prefix, archive_file_s=1, fsync="no")
     shard, data = cluster[lost], cluster[lost].members[0].data
     key, other = cluster.key_in(lost), cluster.key_in(1 - lost)
+    wait_archived(cluster[0])
+    wait_archived(cluster[1])
     shard.pause(0)
     shutil.copytree(data, tmp_path / "survivor")
     shard.resume(0)
