@@ -15,6 +15,7 @@ import hashlib
 import json
 import re
 import shutil
+import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -96,7 +97,7 @@ from raftkv.machine.shards.directory import Autopilot, AutopilotPlan, Directory,
 from raftkv.machine.shards.placing import PLACEMENT, Adopt
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.transaction_sums import marked
-from raftkv.machine.shards.transfer import pack_slots
+from raftkv.machine.shards.transfer import pack_slots, unread_parts
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.transactions import ALL_OR_NOTHING
 from raftkv.machine.users import UserTable, change_group
@@ -367,15 +368,21 @@ def write_branch_orders(path: Path) -> None:
     _write_move(path, V11, [*writes, last._replace(database=15)])
 
 
-def _write_move(path: Path, version: int, writes: list[Group]) -> None:
+def write_shifted_history_orders(path: Path) -> None:
+    """Write a move of a key with a deadline and a history, from a shard whose time is a minute ahead."""
+    writes = [plain_group(line.split()) for line in (b"HISTORY.KEEP a", b"SET a 1", b"SET a 2 PX 5000")]
+    _write_move(path, V11, writes, shift_ms=-60_000)
+
+
+def _write_move(path: Path, version: int, writes: list[Group], shift_ms: int = 0) -> None:
     directory, source, slot = Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))), StateMachine(), key_slot(b"a")
     for index, group in enumerate([*writes, orders.order_group(orders.Enlist(0, directory))], 1):
-        source.apply(index, header(STAMP_MS + index, version) + encode_group(group))
-    (part,) = pack_slots(source, slot, slot)
+        source.apply(index, header(STAMP_MS - shift_ms + index, version) + encode_group(group))
+    (part,) = unread_parts(source, slot, slot, shift_ms)
     groups = [
         orders.order_group(orders.Enlist(1, directory)),
         *map(catalog.catalog_group, source.catalog.content().orders_after(None)),
-        orders.order_group(orders.Stage(0, 7, slot, slot, 0, part)),
+        orders.order_group(orders.Stage(0, 7, slot, slot, 0, part.encode(part.read()))),
         orders.order_group(orders.Take(0, 7, slot, slot, 1, STAMP_MS + 9, 1)),
     ]
     path.write_bytes(header(STAMP_MS + 9, version) + b"".join(map(encode_group, groups)))
@@ -622,6 +629,28 @@ def read_pops_entry(path: Path) -> Any:
     machine = StateMachine()
     machine.apply(10, path.read_bytes())
     return {"blocked": [*map(repr, machine.blocked.packed())], "keys": list(as_json(machine.keyspace))}
+
+
+def abandoned_entry() -> bytes:
+    """Return an entry of cluster version 11 whose directory skips revisions, because shard 0 was recovered."""
+    shards = Shard(0, "c0"), Shard(1, "c1")
+    steps = (
+        orders.Enlist(0, Directory(1, shards)),
+        orders.SetDirectory(Directory(5, shards, abandoned=((1, "old1"), (0, "old0")))),
+    )
+    return header(STAMP_MS, V11) + b"".join(encode_group(orders.order_group(step)) for step in steps)
+
+
+def shifted_entry() -> bytes:
+    """Return an entry of cluster version 11 that advances a group's time, and gives slots to a shard that is behind."""
+    ahead_ms = STAMP_MS + 90_000
+    steps = (
+        orders.AdvanceTime(ahead_ms),
+        orders.Enlist(0, Directory(1, (Shard(0, "c0"), Shard(1, "c1")))),
+        orders.Freeze(0, 9, 1),
+        orders.Give(ahead_ms, 1, shift_ms=-60_000),
+    )
+    return header(STAMP_MS, V11) + b"".join(encode_group(orders.order_group(step)) for step in steps)
 
 
 def write_snapshot_after(path: Path, entry: bytes) -> None:
@@ -975,6 +1004,7 @@ def read_snapshot(path: Path) -> Any:
         "lineage": json.loads(msgspec.json.encode(machine.lineage.current)) if machine.lineage.packed() else None,
         "staged_values": machine.transactions.staged.all and read_staged_values(machine),
         "kept_replies": machine.blocked.unconfirmed_bytes and read_kept_replies(machine),
+        "forgotten": {shard.hex(): name.hex() for shard, name in machine.catalog._state.forgotten.items()},
         "origins": machine.origins.last,
         "shards": _shard_state(machine),
         "placement": _placement(machine),
@@ -1097,6 +1127,27 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, bytes) else list(value.items()) if hasattr(value, "items") else list(value)
 
 
+@contextlib.contextmanager
+def _temporary_directory() -> Iterator[DataDirectory]:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        DataDirectory.open(folder, node_id="n1", cluster_id="c-äö", new_disk_id="disk1") as directory,
+    ):
+        yield directory
+
+
+def write_copied(path: Path) -> None:
+    with _temporary_directory() as directory:
+        directory.record_copy(70)
+        shutil.copy(Path(directory.path, "copied"), path)
+
+
+def read_copied(path: Path) -> Any:
+    with _temporary_directory() as directory:
+        shutil.copy(path, Path(directory.path, "copied"))
+        return {"copied_at": directory.copied_at}
+
+
 def write_progress(path: Path) -> None:
     content = bytearray(apply_progress.EMPTY)
     progress = apply_progress.ApplyProgress(content)
@@ -1153,6 +1204,17 @@ def write_plugin_orders(path: Path) -> None:
     path.write_bytes(header(STAMP_MS, V11) + b"".join(encode_group(catalog.catalog_group(order)) for order in sent))
 
 
+def write_snapshot_with_forgotten_replies(path: Path) -> None:
+    """The catalog has kept the reply to the last request, and dropped those to requests from two shards."""
+    groups = [orders.order_group(orders.Enlist(0, Directory()))]
+    for sequence, shard in enumerate((1, 2, 1, 2), 1):
+        name = catalog.request_name(shard, SessionRequest(bytes(range(16)), sequence, 0))
+        run = catalog.Run(0, [b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY], is_strict=True, request=name)
+        groups.append(catalog.catalog_group(run))
+    with mock.patch.object(catalog, "REPLIES_MAX", 1):
+        write_snapshot_after(path, header(STAMP_MS, V11) + b"".join(map(encode_group, groups)))
+
+
 def write_settings_orders(path: Path) -> None:
     change = configure_group({"notify_keyspace_events": "KEA", "maxmemory_policy": "allkeys-lru"})
     machine = StateMachine()
@@ -1199,6 +1261,7 @@ READERS = {
     "log": read_log,
     "snapshot": read_snapshot,
     "identity": read_identity,
+    "copied": read_copied,
     "backup": read_backup,
     "entries": read_archived,
     "abort": lambda path: explain(path.read_bytes(), 9),
@@ -1312,6 +1375,8 @@ def current() -> Iterator[tuple[str, Any]]:
         ("unsharded", f"orders-{V11}-unsharded", placement_entry(unshards=True)),
         ("balancing", f"orders-{V11}-balancing", balancing_entry()),
         ("spreading", f"orders-{V11}-spreading", spreading_entry()),
+        ("abandoned", f"orders-{V11}-abandoned", abandoned_entry()),
+        ("shifted", f"orders-{V11}-shifted", shifted_entry()),
         ("packed", f"packed-{V11}", packed_entry()),
         ("delegated", f"packed-{V11}-delegated", delegated_entry()),
     ):
@@ -1321,7 +1386,9 @@ def current() -> Iterator[tuple[str, Any]]:
     yield name, lambda path: write_machine_snapshot(path, machine_with_reserved_copies())
     name = "snapshot-1-state-6-cluster-11-relatives"
     yield name, lambda path: write_machine_snapshot(path, machine_with_relatives())
+    yield "snapshot-1-state-6-cluster-11-forgotten", write_snapshot_with_forgotten_replies
     yield f"orders-{V10}-history", write_history_orders
+    yield f"orders-{V11}-history", write_shifted_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())
     yield (
@@ -1337,6 +1404,7 @@ def current() -> Iterator[tuple[str, Any]]:
     for kind in kinds:
         yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)
     yield f"users-{files.VERSION}", lambda path: files.write_user_cache(path, UserTable(7, {"ada": ADA}))
+    yield "copied-1", write_copied
     yield "backup-1", write_backup
     yield f"backup-{persistence.backup.FORMAT_VERSION}", lambda path: write_backup(path, eventual=True)
     yield f"entries-{persistence.entries.FORMAT_VERSION}", write_entries
@@ -1365,8 +1433,6 @@ def current() -> Iterator[tuple[str, Any]]:
 
 
 if __name__ == "__main__":
-    import tempfile
-
     for name, write in current():
         if not (HERE / name).exists():
             write(HERE / name)
