@@ -11,12 +11,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.commands.traits import Cost, ExecutedCommand
+from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.cold import is_cold
-from raftkv.store.keyspace import Database
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import charged_length
 from raftkv.store.value_types.probabilistic import ProbabilisticType
 from raftkv.store.value_types.registry import known_type_of
@@ -26,6 +29,7 @@ from raftkv.work import JSON_COMMAND, SEARCH_QUERY, WorkBudget
 PUBLISH_STEPS: Final = 500
 DOCUMENT_LIMITS: Final = (JSON_COMMAND, SEARCH_QUERY)
 """The work that a declared ``script_cost``, such as that of FT.TAGVALS, already includes."""
+_NO_VALUES: Final = Keyspace(1)[0]
 
 
 def size_of(db: Database, key: bytes) -> int:
@@ -154,6 +158,12 @@ def copy_of(per_element: int) -> Cost:
 
 DEFAULT_COST: Final = fixed(1500)
 """The steps that a script is charged for a command that declares no ``script_cost``."""
+
+
+@versioned
+def failed_steps(cost: Cost, run: ExecutedCommand, error: CommandError) -> int:
+    """Return the ``cost`` of a command that has failed. Types are checked before any work that depends on a value's size."""
+    return cost(replace(run, db=_NO_VALUES, size_before=0) if error.code == WrongTypeError.code else run)
 
 
 @versioned

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
-from raftkv.commands.costs import DEFAULT_COST, PUBLISH_STEPS, counted_steps, no_cost
+from raftkv.commands.costs import DEFAULT_COST, PUBLISH_STEPS, counted_steps, failed_steps, no_cost
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
@@ -375,7 +375,10 @@ class ScriptRuntime:
         finally:
             ctx.work = outer
         db = ctx.keyspace.databases[ctx.db_index]  # another one after SWAPDB
-        steps = cost(ExecutedCommand(db, argv, reply, size_before, ctx.examined, ctx.version)) if cost else 0
+        steps = 0
+        if cost:
+            run = ExecutedCommand(db, argv, reply, size_before, ctx.examined, ctx.version)
+            steps = failed_steps(cost, run, reply) if isinstance(reply, CommandError) else cost(run)
         self.engine.charge(steps + counted_steps(ctx, cost, budgets) if budgets else steps)
         return reply
 

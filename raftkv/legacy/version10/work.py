@@ -1,11 +1,13 @@
-"""Errors called a limit's own units steps, and a script also paid for some JSON and search work of its hooks."""
+"""Errors called a limit's own units steps, and a script also paid for some JSON and search work of its hooks, and for
+the size of a value of the wrong type.
+"""
 
 from collections.abc import Iterable
 
 from raftkv.commands import costs
 from raftkv.commands.registry import Context
-from raftkv.commands.traits import Cost
-from raftkv.errors import LimitError
+from raftkv.commands.traits import Cost, ExecutedCommand
+from raftkv.errors import CommandError, LimitError
 from raftkv.legacy import amends, replaces
 from raftkv.rules import Rule
 from raftkv.work import Limit, WorkBudget
@@ -20,6 +22,11 @@ def pass_on(ctx: Context, budgets: Iterable[WorkBudget]) -> None:
     """Add the JSON and search work of a nested command to that of the command that a script is running."""
     if ctx.work is not None:
         ctx.work += [work for work in budgets if work.limit in costs.DOCUMENT_LIMITS]
+
+
+@replaces(costs.failed_steps)
+def _failed_steps(cost: Cost, run: ExecutedCommand, _error: CommandError) -> int:
+    return cost(run)
 
 
 @amends(costs.counted_steps)

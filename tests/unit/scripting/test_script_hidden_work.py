@@ -174,3 +174,13 @@ def test_the_search_for_one_byte_agrees_with_the_general_one(at: object) -> None
     new, old = Replica(LATEST), Replica(V10)
     for needle in ",.x":
         assert new.eval(script, needle) == old.eval(script, needle)
+
+
+@pytest.mark.parametrize("call", ["SORT big", "SORT_RO big BY x", "LPOS big a", "SUNION none big", "ZDIFF 1 big"])
+def test_a_value_of_the_wrong_type_is_not_charged_by_its_size(call: str) -> None:
+    script = "local reply = redis.pcall(unpack(ARGV)) redis.call('PING') return reply.err"
+    new, old = Replica(LATEST), Replica(V10)
+    for replica in (new, old):
+        replica.run("SETRANGE", "big", 2_000_000, "x")
+    assert is_stopped(old.eval(script, *call.split()))
+    assert new.eval(script, *call.split()) == b"WRONGTYPE Operation against a key holding the wrong kind of value"
