@@ -76,8 +76,10 @@ class Findings:
 
     def note_refusal(self, error: RaftKVError) -> bool:
         """Note that a shard has refused an open round, and return whether another attempt can get further."""
-        if error.message.startswith(f"{DISCARDED}{RejectedError.code} ") and self.detail is Detail.IF_SMALL:
-            self.detail = Detail.IF_FITTING  # a script can catch the refusal of a check only if that runs on a copy
+        is_by_check = error.message.startswith(f"{DISCARDED}{RejectedError.code} ")
+        is_by_command = not self.may_guess and error.message.startswith(f"{DISCARDED}{CommandError.code} ")
+        if (is_by_check or is_by_command) and self.detail is Detail.IF_SMALL:
+            self.detail = Detail.IF_FITTING  # a script can catch a refusal only if the command runs on a copy
             self.needs = {key_ref: Need(*key_ref, self.detail) for key_ref in self.needs}
             return True
         may_have_guessed, self.may_guess = self.may_guess, False

@@ -83,10 +83,9 @@ class PlannedCluster:
                 writers |= {shard} if part.writes or writes(part) else set()
             try:
                 answers = {shard: self.answer(plan, shard, part, delay_ms) for shard, part in plan.parts.items()}
-            except CommandError:
-                if not plan.at_ms or not findings.may_guess:
+            except CommandError as error:
+                if not plan.at_ms or not findings.note_refusal(error):
                     raise
-                findings.may_guess = False
                 return False
             self.fetched_bytes += sum(len(answer.values) for answer in answers.values())
             self.now_ms = max([self.now_ms, *(answer.outcome.time_ms for answer in answers.values())])

@@ -190,3 +190,10 @@ def test_random_transactions(seed):
             comparison.check(commands, is_multi=len(commands) > 1 or commands[0][0] == b"SELECT")
     comparison.check_data(comparison.slots)
     assert comparison.spanning.total() > 40
+
+
+@pytest.mark.usefixtures("sizes")
+def test_a_script_catches_the_refusal_of_an_unsupported_option():
+    comparison = Comparison(0)
+    comparison.fill()
+    comparison.check([[b"EVAL", CALL_ALL, *b"0 3 TS.INFO {t}series DEBUG 3 RPUSH list a".split()]])
