@@ -22,7 +22,7 @@ from raftkv.store.placement import Placement
 from raftkv.store.value_types.registry import BY_NUMBER
 
 
-class MovedVersions(Struct, array_like=True, omit_defaults=True):
+class MovedVersions(Struct, array_like=True):
     """A recording rule of the source with its horizon, and some of its versions. Those of one key come oldest first."""
 
     database: Natural
@@ -31,6 +31,7 @@ class MovedVersions(Struct, array_like=True, omit_defaults=True):
     oldest_ms: Natural
     versions: list[Version]
     shift_ms: int = 0
+    """Release 0.2.0 ignores this field, which is 0 below cluster version 11."""
 
 
 decode_moved: Final = msgspec.msgpack.Decoder(MovedVersions).decode
