@@ -23,6 +23,7 @@ from chaos.fuzz.cases import Step, format_command
 from chaos.fuzz.checks import CheckError, check_equal, check_replies
 from chaos.fuzz.contents import Location
 from chaos.fuzz.proxy_target import SHARDS, Target, exchange
+from raftkv.access.scripts import unwrap_script
 from raftkv.admin.connection import Connection
 from raftkv.commands.registry import Argv
 from raftkv.fast import advance_replies
@@ -78,9 +79,14 @@ def _comparable(argv: Argv, reply: bytes) -> object:
     return _DURATION.sub(b"", reply) if name == b"FT.HYBRID" else reply
 
 
+def _as_sent(argv: Argv) -> Argv:
+    """A step holds HOOK.ADD in its logged form. A client sends it bare, and its node adds the user."""
+    return inner if (inner := unwrap_script(argv))[0].upper() == b"HOOK.ADD" else argv
+
+
 def _framed(step: Step) -> Iterator[Argv]:
     for group in step.groups:
-        commands = batch.commands_in(group)
+        commands = [*map(_as_sent, batch.commands_in(group))]
         yield [b"SELECT", b"%d" % group.database]
         if group.kind == batch.TXN:
             yield from [[b"MULTI"], *commands, [b"EXEC"]]
