@@ -85,10 +85,9 @@ short-image-python:
 # Importing only the files that have quick tests saves each worker half a minute. tests/conftest.py sets the marker.
 QUICK = tests/unit tests/compatibility $$(grep -rl --include='test_*.py' mark.quick tests/integration tests/simulation)
 
-# Many tests wait for a timeout or a process, so there are three workers for two cores.
 quick-tests: $(TOOLS)
 	@echo "collecting and running the quick tests"
-	@$(BIN)/python -m pytest --numprocesses $$(($(WORKERS) * 3 / 2)) --timeout 600 -m 'quick and not soak' $(QUICK)
+	@$(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 -m 'quick and not soak' $(QUICK)
 
 # Cluster tests wait for half of their time, so there are three workers for two cores. One more runs simulations in the
 # time that is still left (tests/conftest.py).
