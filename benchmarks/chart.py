@@ -62,7 +62,7 @@ def main() -> None:
     for place, panel in enumerate(panels(PAGE.read_text(encoding="utf-8")), 1):
         _draw(figure.add_subplot(3, 2, place), panel)
     figure.supxlabel(
-        "Two shared Xeon cores; rates are for 50 clients. raftkv, etcd and Redis + WAIT run three nodes that sync every "
+        "Two shared EPYC cores; rates are for 50 clients. raftkv, etcd and Redis + WAIT run three nodes that sync every "
         "write.\nPlain Redis runs alone, without persistence.",
         fontsize=9,
         color="#555555",
