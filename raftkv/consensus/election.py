@@ -205,7 +205,7 @@ class ElectionGuard:
 
     def _skip_forgotten_terms(self) -> None:
         if self._core.timing.restart_wait_s:
-            self.adopt_term(self._core.node_id, self._core.wall_ms() // 1000)
+            self.adopt_term(self._core.node_id, self._core.wall_ms())  # a node can start twice within a second
 
     def _campaign(self) -> None:
         """Make pysyncobj start an election at its next tick, by delivering a ``timeout_now`` message to it."""

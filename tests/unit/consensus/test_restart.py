@@ -84,7 +84,7 @@ def test_no_election_waits_for_a_voter_that_is_back_without_its_data():
 def test_a_restart_of_all_voters_does_not_wait_but_skips_the_terms_that_other_members_may_have_seen(voters):
     member = Member("restarted", voters)
     assert member.campaigns(*member.core.peers)
-    assert member.delivered[0][1]["term"] == WALL_MS // 1000
+    assert member.delivered[0][1]["term"] == WALL_MS
 
 
 @pytest.mark.parametrize(("other_index", "waits_s"), [(2, 2), (9, 2 * BETTER_LOG_WAITS)])
@@ -93,7 +93,7 @@ def test_restarted_voters_wait_for_an_absent_one_and_then_take_the_term_from_the
     member.now += 1
     member.election.on_pre_vote("n3", PreVote(TERM + 1, other_index, TERM - 1))
     assert [member.campaigns("n2") for _ in range(waits_s + 1)] == [False] * waits_s + [True]
-    assert member.delivered[0][1]["term"] == WALL_MS // 1000
+    assert member.delivered[0][1]["term"] == WALL_MS
 
 
 def test_a_waiting_election_names_the_absent_voter_once():
