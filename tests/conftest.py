@@ -7,6 +7,7 @@ import os
 import socket
 from collections.abc import Iterator
 from functools import cache, cached_property
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,18 +29,32 @@ QUICK_FOLDERS = ("tests/unit/", "tests/compatibility/")
 EXHAUSTIVE = tuple(
     f"tests/unit/{path}"
     for path in (
+        "backups/",
+        "benchmarks/",
         "branches/test_copies.py",
+        "branches/test_memory.py",
         "branches/test_snapshots.py",
+        "chaos/",
+        "cli/test_cluster.py",
+        "cli/test_health.py",
+        "client/test_connections.py",
+        "client/test_network.py",
         "commands/test_json_memory.py",
         "eventual/test_eventual_costs.py",
         "eventual/test_eventual_rollback.py",
         "eventual/test_eventual_snapshots.py",
         "fast/test_container_undo.py",
+        "fast/test_packing.py",
         "fast/test_pending_rows.py",
         "indexes/test_index_cache.py",
+        "machine/test_kept_replies.py",
         "machine/test_refusals.py",
         "machine/test_request_memory.py",
+        "offline/test_recover.py",
+        "offline/test_temporary_tier.py",
+        "operator/",
         "persistence/test_decoders_fuzz.py",
+        "persistence/test_tier.py",
         "rollback/test_every_write.py",
         "scripting/native/",
         "scripting/test_large_functions.py",
@@ -49,13 +64,20 @@ EXHAUSTIVE = tuple(
         "scripting/test_scripts_v3.py",
         "scripting/test_watchdog.py",
         "server/shards/",
+        "server/test_background_jobs.py",
         "server/test_beyond_maxmemory.py",
+        "server/test_index_cache_files.py",
+        "server/test_memory.py",
+        "server/test_tier_service.py",
+        "store/test_cold_loads.py",
         "store/test_paged_containers.py",
         "store/test_pages.py",
+        "store/test_sealed_blocks.py",
         "store/test_undo_types.py",
+        "vectors/test_search_field.py",
     )
 )
-"""Unit tests that are short one by one, but together would double the time of ``make test``, which leaves them out."""
+"""Unit tests that are short one by one, but together would double the time of ``make test``, which does not import them."""
 CLUSTERS = "tests/integration/"
 """Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
 SHARED_FIXTURE_FOLDERS = ("tests/integration/console/", "tests/integration/backups/")
@@ -149,6 +171,12 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(YOUNG_OBJECTS)
     if config.getoption("patient") and hasattr(config, "workerinput") and WORKER == WORKERS - 1:
         os.nice(NICENESS)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("markexpr").startswith("quick and "):
+        return str(collection_path).startswith(tuple(f"{config.rootpath}/{path}" for path in EXHAUSTIVE)) or None
+    return None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -227,6 +227,8 @@ SYSTEM_SPECIFIC: Final = re.compile(
     + r"|os\.(?:fsync|pwritev)|resource\.(?:setrlimit|getrusage)|socket\.SOCK_SEQPACKET|sys\.platform|ctypes(?:\..*)?"
 )
 """What macOS lacks, and what behaves differently there."""
+MAY_USE_SYSTEM: Final = re.compile(rf"\b(?:{'|'.join(LINUX_ONLY)}|sys|ctypes)[.,]|/(?:proc|sys|dev)")
+"""Files without a match need not be parsed for :data:`SYSTEM_SPECIFIC` or ``LINUX_PATHS``."""
 KNOW_SYSTEMS: Final = ("raftkv.platform", "raftkv.client", "raftkv.tls.files")
 """The client, with its TLS files, has its own portable forms, because it also runs on Windows."""
 C_HEADERS: Final = "Python structmember dlfcn errno fenv float inttypes limits math setjmp stdarg stdbool stddef stdint stdio stdlib string sys/mman sys/socket unistd sanitizer/asan_interface"
@@ -341,7 +343,7 @@ def system_calls(source: Source) -> Iterator[str]:
     if not source.module.startswith(("raftkv", "persistence")) or any(within(source.module, x) for x in KNOW_SYSTEMS):
         return
     used = [*imports(source)]
-    for node in ast.walk(source.tree):
+    for node in ast.walk(source.tree) if MAY_USE_SYSTEM.search(source.text) else ():
         match node:
             case (
                 ast.Attribute(value=ast.Name(id=module), attr=name)
@@ -665,10 +667,11 @@ def test_no_machine_path_outside_python():
     suffixes = {".md", ".toml", ".sh", ".yml", ".yaml", ".c", ".go", ""}
     skipped = {"data", "build", "node_modules"}
     violations: list[str] = []
-    for path in sorted(ROOT.rglob("*")):
+    folders = [path for path in ROOT.iterdir() if path.name not in {*skipped, ".git", ".venv"}]
+    for path in sorted({*folders, *(path for folder in folders for path in folder.rglob("*"))}):
         parts = path.relative_to(ROOT).parts
         hidden = any(part.startswith(".") and part not in {".ci", ".editorconfig", ".gitignore"} for part in parts)
-        if hidden or parts[0] in skipped or "out" in parts or path.suffix not in suffixes or not path.is_file():
+        if hidden or "out" in parts or path.suffix not in suffixes or not path.is_file():
             continue
         violations += paths(
             Source(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8", errors="replace"))
@@ -685,7 +688,12 @@ def command_names() -> list[str]:
 def test_every_command_is_documented():
     page = ROOT / "docs" / "reference" / "commands.md"
     text = page.read_text(encoding="utf-8")
-    missing = [name for name in command_names() if not re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", text)]
+    # A pattern that starts with a literal is found much faster than one that starts with the look-behind.
+    missing = [
+        name
+        for name in command_names()
+        if not re.search(rf"{re.escape(name)}(?<![\w.-]{re.escape(name)})(?![\w.-])", text)
+    ]
     assert not missing, f"docs/reference/commands.md:1: every command is documented; missing: {', '.join(missing)}"
 
 
