@@ -18,9 +18,10 @@ working node does not count against the deadline (:mod:`raftkv.client.liveness`)
 On a sharded cluster, :mod:`raftkv.client.router` chooses the shard of each attempt. With ``prefer_nearest``,
 :mod:`raftkv.client.nearest` chooses the node for the first attempt of a read.
 
-Caveats: a pipeline keeps its order on one connection, but a command rejected during a leader change is retried after
-later commands that succeeded. Use a transaction for commands that must stay together. If the session has expired on the
-server, the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
+A refused command of a pipeline fails instead of being retried if a later write has run, or may have.
+
+Caveats: a refusal that is lost with its connection cannot prevent that retry. If the session has expired on the server,
+the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order, keep_order, plain_owner
+from raftkv.client.router import NOT_IN_TRANSACTION, Router, fail_overtaken, keep_key_order, keep_order, plain_owner
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
@@ -464,6 +465,7 @@ class Policy:
     ) -> list[Request]:
         """Give the requests their replies, which start at index ``at``. Return the requests that are not done."""
         replies, pending, moved = outcome.replies, [], []
+        refused: dict[Request, ResponseError] = {}
         for request in chunk:
             end = at + request.replies
             if end > len(replies):
@@ -476,11 +478,15 @@ class Policy:
                     self._handle_error_reply(shard, request, reply, address, budget, is_queueing=is_queueing)
                     if _may_be_overtaken(reply) and not (request.in_doubt or request.done):
                         moved.append(request)
+                    if not request.done:
+                        refused[request] = reply
                 else:
                     request.finish(reply)
             if not request.done:
                 pending.append(request)
             at = end
+        if refused and len(chunk) > 1 and (self.topology.orders_pipelines or not self.topology.sharded):
+            pending = fail_overtaken(chunk, refused, partial(self._is_from_failover, shard, address))
         if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
             pending = keep_key_order(chunk, moved)
         if (moved and assumed_unsharded) or (pending and self.topology.orders_pipelines and not self._spreads_reads):
@@ -500,6 +506,13 @@ class Policy:
             return []
         self._note_failure(shard, address, outcome)
         return pending
+
+    def _is_from_failover(self, shard: Shard, address: str, reply: ResponseError) -> bool:
+        """Return whether a refusal is about the node, and not about slots, for which the router keeps the order."""
+        if (target := _redirect_in(reply, address)) is not None:
+            return not self.topology.sharded and target.address != address and target.address in shard.nodes.known
+        is_about_slots = _may_be_overtaken(reply) or is_stored_refusal(reply) or reply.message == NOW_SHARDED
+        return not is_about_slots and (reply.code in _REFUSED or reply.code in _IN_DOUBT)
 
     def _missed_shards(self, request: Request, address: str, replies: Sequence[Any]) -> bool:
         """Return whether a command for all keys has reached only one shard, because the cluster has become sharded.

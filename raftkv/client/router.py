@@ -17,7 +17,7 @@ back there because a script or a hook needs others.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import chain, count, dropwhile, groupby, islice, takewhile
 from random import Random
 from typing import Final, TypeAlias
@@ -31,7 +31,7 @@ from raftkv.client.legacy.version9_spanning import MERGED, gather
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind, pack
 from raftkv.client.topology import READ_MAP, Shard, Topology
-from raftkv.errors import AuthError, BusyError, RaftKVError
+from raftkv.errors import AuthError, BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.routing.delivery import Failure
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
@@ -345,6 +345,31 @@ def joinable(waiting: Sequence[Request]) -> Sequence[Request]:
 def _is_keyless(request: Request) -> bool:
     """Return whether no shard refuses a request for its slot, so that later ones cannot overtake it."""
     return not (request.done or request.slots or request.finds_keys or request.spans_shards or request.whole_keyspace)
+
+
+def fail_overtaken(
+    chunk: Sequence[Request], refused: Mapping[Request, ResponseError], applies: Callable[[ResponseError], bool]
+) -> list[Request]:
+    """Fail the ``refused`` requests whose retry would follow a later write, if this rule ``applies`` to their refusal. Have
+    the reads behind a retry run again. Return the requests that are not done.
+    """
+    has_run = may_have_run = False
+    for request in reversed(chunk):
+        reply = refused.get(request)
+        # Requests without a known outcome have run in order, as far as they have run.
+        if reply is not None:
+            is_unknown = reply.code in {"UNKNOWN", "MISCONF"}
+        else:
+            is_unknown = not request.done or isinstance(request.reply, UnknownOutcomeError)
+        if reply is not None and applies(reply) and (has_run or (may_have_run and not is_unknown)):
+            error = BusyError if reply.code == BusyError.code else NoLeaderError
+            request.reject(error(f"not retried, because a later command of the pipeline may have run: {reply}"))
+        if request.kind is not RequestKind.READ and is_unknown:
+            may_have_run = True
+        elif request.kind is not RequestKind.READ and reply is None:
+            has_run |= not (isinstance(request.reply, RaftKVError) and request.reply.definite)
+    is_retried = any(applies(reply) for request, reply in refused.items() if not request.done)
+    return keep_order(chunk, ()) if is_retried else [request for request in chunk if not request.done]
 
 
 def keep_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:

@@ -592,3 +592,40 @@ NO_DATABASE = "branch 'b' was dropped, so this connection has no database; choos
 def test_a_lost_write_stays_unknown_if_its_branch_is_gone(refusal):
     [reply] = PolicyDriver().run([write()], [SESSION], LOST, refusal)
     assert isinstance(reply, UnknownOutcomeError)
+
+
+# ------------------------------------------------------------------ the order of a pipeline
+UNKNOWN = ResponseError("UNKNOWN the leader did not answer")
+
+
+@pytest.mark.parametrize("later", [write, other])
+@pytest.mark.parametrize(
+    ("first", "refusal", "kind"),
+    [
+        (write, DOWN, NoLeaderError),
+        (write, ResponseError("TRYAGAIN too many writes"), BusyError),
+        (write, UNKNOWN, UnknownOutcomeError),
+        (read, DOWN, NoLeaderError),
+        (read, ResponseError("MOVED 1 b:2"), NoLeaderError),
+    ],
+)
+def test_a_refused_command_does_not_run_after_a_later_one(first, refusal, kind, later):
+    driver = PolicyDriver()
+    driver.run([write()], [SESSION], [1])
+    error, reply, last = driver.run([first(), later(), write()], [refusal, b"OK", DOWN], [2])
+    assert (type(error), reply, last) == (kind, b"OK", 2)
+
+
+@pytest.mark.parametrize("outcome", [[DOWN, UNKNOWN], Outcome([DOWN], LOST)])
+def test_a_refused_command_does_not_run_after_one_that_may_have_run(outcome):
+    error, reply = PolicyDriver().run([write(), write()], [SESSION], outcome, [1])
+    assert (type(error), reply) == (NoLeaderError, 1)
+
+
+@pytest.mark.parametrize("outcome", [[DOWN, DOWN], [UNKNOWN, DOWN], [UNKNOWN, UNKNOWN], Outcome([UNKNOWN], LOST)])
+def test_a_pipeline_that_nothing_has_overtaken_is_retried(outcome):
+    assert PolicyDriver().run([write(), write()], [SESSION], outcome, [1, 2]) == [1, 2]
+
+
+def test_a_read_that_overtook_a_refused_write_runs_again():
+    assert PolicyDriver().run([write(), read()], [SESSION], [DOWN, b"0"], [1, b"1"]) == [1, b"1"]
