@@ -387,6 +387,10 @@ class RdbReader:
         """Report that the key being read uses an unsupported feature."""
         self._skipped[kind] = self._unsupported(kind, self._name)
 
+    def report_dropped(self, kind: str) -> None:
+        """Report that the key being read loses a setting that would have no effect here. That is never an error."""
+        self._skipped[kind] = Skipped(kind, self._name)
+
     def spend(self, items: int) -> None:
         """Count items before they are decoded. Raises UnsupportedError beyond :attr:`items_max`."""
         if self.items_max is not None and self.items + items > self.items_max:

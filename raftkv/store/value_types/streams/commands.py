@@ -25,6 +25,9 @@ BEFORE_7, REDIS_7_0, REDIS_7_2, REDIS_8_6, REDIS_8_8 = 15, 19, 21, 26, 27
 NO_CONSUMER: Final = b""
 """The empty consumer name under which Redis shows entries released with XNACK."""
 PRODUCERS: Final = "ids of idempotent producers"
+PRODUCER_LIMITS: Final = "XCFGSET limits of a stream"
+_DEFAULT_PRODUCER_LIMITS: Final = 100, 100
+"""The seconds for which Redis remembers a producer's ids, and how many."""
 _U64: Final = 1 << 64
 _ID_BYTES: Final = 16
 _COUNTER_MAX: Final = (1 << 63) - 1
@@ -131,7 +134,8 @@ def _skip_producers(reader: Reader) -> None:
     """Skip the part of a stream's RDB encoding in which Redis records idempotent producers (``XADD ... IDMP``) to
     reject duplicate entries.
     """
-    _seconds, _most = reader.length(), reader.length()
+    if (reader.length(), reader.length()) != _DEFAULT_PRODUCER_LIMITS:
+        reader.report_dropped(PRODUCER_LIMITS)
     for _ in range(reader.length()):
         reader.string()
         for _ in range(reader.length()):
