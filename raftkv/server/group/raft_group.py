@@ -323,7 +323,7 @@ class RaftGroup(Component):
         self.analytics = AnalyticsCollector(raft, process.account.sampler)
         self.tracking = Tracking(machine, process.clients, loop.call_soon)
         files = Path(self._directory.snapshot_path), settings.own_archive, settings.tier_path
-        replayer = LogReplayer("watch", raft.replica, machine, *files)
+        replayer = LogReplayer("watch", raft.replica, machine, *files, has_ram_for_copy=self._has_ram_for_copy)
         self.watch_service = WatchService(raft, machine, replayer, settings, process.clock.monotonic)
         self._branch_clients = BranchClients(
             machine, process.clients, self.forwarder.waiting, is_live, self.watch_service.on_branch_dropped
@@ -331,9 +331,8 @@ class RaftGroup(Component):
         self._branch_clients.is_orphaned = self.blocking.clients.is_orphaned
         machine.on_copies, self._proposer.fence = self._branch_clients.update, self._branch_clients.fence
         self.database_claims = DatabaseClaims(raft, machine, process.clients, self.forwarder.submit)
-        self.past = PastReader(
-            raft, machine, LogReplayer("past", raft.replica, machine, *files), process.clock.monotonic
-        )
+        replayer = LogReplayer("past", raft.replica, machine, *files, has_ram_for_copy=self._has_ram_for_copy)
+        self.past = PastReader(raft, machine, replayer, process.clock.monotonic)
 
     def _make_copiers(self, settings: Settings, started: float) -> None:
         """Create the components that copy the data: snapshots, backups, Redis replicas and the archiver."""
@@ -386,6 +385,9 @@ class RaftGroup(Component):
     def _lacks_memory(self) -> bool:
         """Measure afresh, because an incoming snapshot fills the RAM between two steps."""
         return read_resident_bytes() > self.memory.available * 7 // 8
+
+    def _has_ram_for_copy(self) -> bool:
+        return self.memory.has_ram_for_copy(read_resident_bytes())
 
     def _memory_use(self) -> Memory:
         memory = self.memory

@@ -328,6 +328,11 @@ class MemoryBudget:
         """Return whether a process of this size has used more of the spare RAM than branches would leave."""
         return 0 < self.own_limit < resident_bytes - BASE_BYTES - beside_copies(self._spare_after(0))
 
+    def has_ram_for_copy(self, resident_bytes: int) -> bool:
+        """Return whether a second copy of the data fits beside a process of this size."""
+        data_bytes = self.used if self.accounting_enabled else resident_bytes - BASE_BYTES
+        return resident_bytes + data_bytes <= self.available
+
     @property
     def _least_spare_bytes(self) -> int:
         return min(self.spare_bytes, self.peer_spare_bytes)

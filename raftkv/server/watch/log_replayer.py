@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 from bisect import bisect_right
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -59,9 +59,18 @@ class LogReplayer:
     """Replays past log entries in a child process. Runs one replay at a time."""
 
     def __init__(
-        self, name: str, replica: Replica, machine: StateMachine, snapshots: Path, archive: Path | None, tier_path: Path
+        self,
+        name: str,
+        replica: Replica,
+        machine: StateMachine,
+        snapshots: Path,
+        archive: Path | None,
+        tier_path: Path,
+        *,
+        has_ram_for_copy: Callable[[], bool],
     ) -> None:
         """``name`` identifies this replayer's hold on the log."""
+        self._has_ram_for_copy = has_ram_for_copy
         self._name = name
         self._machine = machine
         self._tier_path = tier_path
@@ -73,9 +82,15 @@ class LogReplayer:
     async def find_base(self, first: int) -> ReplayBase:
         """Find a starting state, such as a snapshot, from which the log can be replayed up to entry ``first``.
 
-        Raises TooOldError if there is none, or RaftKVError if files are unreadable.
+        Raises TooOldError if there is none, BusyError if the replay would not fit in the RAM, or RaftKVError if files
+        are unreadable.
         """
-        return await asyncio.to_thread(self._find_base, first, self._replica.core.log.first_index - 1)
+        base = await asyncio.to_thread(self._find_base, first, self._replica.core.log.first_index - 1)
+        if not (self._is_tiered() or self._has_ram_for_copy()):  # a tiered replay keeps its values on disk
+            raise BusyError(
+                "this node lacks the RAM to replay its log, which takes a second copy of the data; use a node with more"
+            )
+        return base
 
     async def earliest_index(self) -> int | None:
         """Return the oldest entry whose state can be reached without the archive, or None if there is none."""

@@ -141,13 +141,15 @@ class Clients(ExitStack):
         cluster.wait_converged(TIMEOUT_S)
 
     def watch_replay(self):
-        """Return the kind of the first message, because the replay may fail for lack of memory."""
+        """Return the kind of the first message, or the refusal, because the memory may not suffice for a replay."""
         with self.target.connect() as connection:
             connection.request("HELLO", 3)
             index = connection.request("RAFT.WATCH", "KEY", "absent")
             connection.request("RAFT.UNWATCH")
             connection.request("DEL", "s:9")
-            connection.request("RAFT.WATCH", "KEY", "s:9", "FROM", index + 1)
+            if isinstance(refusal := connection.call("RAFT.WATCH", "KEY", "s:9", "FROM", index + 1), ErrorText):
+                assert "lacks the RAM" in refusal
+                return refusal
             while (message := connection.read())[-1] == []:
                 pass
             return message[0]

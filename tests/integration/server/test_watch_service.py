@@ -12,6 +12,7 @@ import pytest
 
 from chaos.cluster import wait_until
 from chaos.patches import Patch
+from chaos.trouble import limit_memory
 from raftkv.client import AsyncRaftKV, ClosedError, RaftKV, ResponseError
 from raftkv.errors import NoLeaderError
 from tests.injected import bugs
@@ -186,6 +187,20 @@ def test_a_damaged_snapshot_ends_the_watch_and_not_the_node(make_cluster):
     cluster.kill(0)
     with RaftKV(cluster.addresses, deadline_s=0.1) as client, pytest.raises(NoLeaderError, match="no node streamed"):
         next(client.changes("k"))
+
+
+def test_a_replay_that_the_ram_cannot_hold_is_refused(make_cluster):
+    cluster = make_cluster(1, start=False, fsync="no")
+    cluster.start_patched(0, Patch.of(limit_memory, 384 << 20))
+    cluster.wait_ready()
+    with cluster.connect(0, 60) as client:
+        client.request("HELLO", 3)
+        for number in range(220):
+            client.request("SETRANGE", number, 1 << 20, "x")
+            client.request("BITOP", "NOT", number, number)  # pages of zeros would not be resident
+        for argv in [("RAFT.WATCH", "KEY", "k", "FROM", 1), ("RAFT.PAST", "INDEX", 1, "k")]:
+            assert str(client.call(*argv)).startswith("TRYAGAIN this node lacks the RAM")
+        assert isinstance(client.call("RAFT.WATCH", "KEY", "k"), int)
 
 
 def test_partitioned_node_ends_the_watch(make_cluster):
