@@ -191,7 +191,7 @@ class Listener(SequentialClient):
             address="",
             local_address="",
             created=0,
-            close=lambda: None,
+            close=partial(channels.subscriptions.remove, subscription),
             write=subscription.receive,
             push=subscription.receive,
             withhold_output=withhold,
@@ -217,7 +217,8 @@ class Listener(SequentialClient):
     def _leave(self, one: Subscription, client: Client) -> None:
         if self.world.draining:
             return
-        self.channels.subscriptions.remove(one)
+        if one in self.channels.subscriptions:  # or its node has disconnected it
+            self.channels.subscriptions.remove(one)
         if one.server.is_alive:
             one.server.pubsub.forget(client)
         self.pause(0.02)

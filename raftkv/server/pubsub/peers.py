@@ -9,11 +9,13 @@ Updates, messages and acknowledgements share one ordered link. When a link break
 When it is restored, both sides send their full state.
 
 Messages for a peer that falls too far behind are dropped. The peer is told before it gets any later message, and disconnects
-the subscribers who missed them, as Redis does at its output buffer limit.
+the subscribers who missed them, as Redis does at its output buffer limit. The same happens when a link is restored, for the
+messages that the peer had not confirmed or that were published meanwhile.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -26,11 +28,14 @@ from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import CHANNEL, PATTERN, SubscriptionType
 from raftkv.server.pubsub.acks import ACK_TIMEOUT_S, Acks, CallLater
 from raftkv.server.pubsub.table import KINDS, SubscriptionTable
+from raftkv.server.pubsub.unconfirmed import Unconfirmed
 from raftkv.server.telemetry import containment
 from raftkv.util.callbacks import ignore
 
 CHANNELS_MARK: Final = b"P"
 """The type prefix of pub/sub messages between peers, like :data:`raftkv.server.writes.CALL_MARK` for calls."""
+CONFIRM_S: Final = 0.1
+"""How long after a message its peer is asked to confirm it. A link that fails sooner may have lost it."""
 
 
 class SubscriptionUpdate(msgspec.Struct, array_like=True, tag=0):
@@ -93,6 +98,15 @@ class PeerSubscriptions:
         """The items to send at the end of this event loop iteration."""
         self._missed: dict[str, set[tuple[int, bytes]]] = {}
         """The subscriptions of each peer that it has yet to end."""
+        self._linked: set[str] = set()
+        """The peers whose full state has arrived since their link last failed."""
+        self._boot_ids: dict[str, str] = {}
+        """The process of each peer that last sent its full state."""
+        self._unconfirmed: defaultdict[str, Unconfirmed] = defaultdict(Unconfirmed)
+        self._to_confirm: set[str] = set()
+        """The peers for which a call of :meth:`_confirm` is scheduled."""
+        self.boot_of: Callable[[str], str] = lambda _peer: ""
+        """Returns what identifies a connected peer's process."""
         self.disconnect: Callable[[SubscriptionType, bytes], None] = lambda *_: None
         """Disconnects this node's subscribers of a channel or pattern."""
         self._acks = Acks[str](call_later)
@@ -116,25 +130,45 @@ class PeerSubscriptions:
                     self.note_dropped(peer, kind, channel)
                 else:
                     self._send(peer, Published(kind, channel, message, after))
+                    self._note_unconfirmed(peer, kind, channel)
+        for peer in self._peers():
+            if peer not in self._linked:
+                self._note_unconfirmed(peer, kind, channel)
         return receivers
 
     def note_dropped(self, peer: str, kind: SubscriptionType, channel: bytes) -> None:
-        """Have a peer disconnect the subscribers who should have received a message."""
-        if (names := self._names.get(peer)) is None:
+        """Have a peer disconnect the subscribers who should have received a message, if need be once its link is back."""
+        if peer not in self._linked and peer in self._boot_ids:
+            self._note_unconfirmed(peer, kind, channel)
+        if (names := self._names.get(peer)) is None or not names.matching(kind, channel):
             return
-        if peer not in self._missed:
-            self.call_later(0, partial(self._report_missed, peer))
-        missed = self._missed.setdefault(peer, set())
+        self._note_unconfirmed(peer, kind, channel)  # the notice can be lost too
+        missed = self._missed_by(peer)
         if channel in names.by_type[kind]:
             missed.add((kind, channel))
         if kind == CHANNEL:
             missed.update((PATTERN, pattern) for pattern, _ in names.patterns_of(channel))
 
-    def _report_missed(self, peer: str) -> None:
-        if peer in self._missed and self.is_backed_up(peer):
-            self.call_later(ACK_TIMEOUT_S, partial(self._report_missed, peer))
-        elif peer in self._missed:
-            self._send(peer, SubscriptionUpdate([]))
+    def _missed_by(self, peer: str) -> set[tuple[int, bytes]]:
+        if peer not in self._missed:
+            self.call_later(0, partial(self._confirm, peer))
+        return self._missed.setdefault(peer, set())
+
+    def _note_unconfirmed(self, peer: str, kind: SubscriptionType, channel: bytes) -> None:
+        self._unconfirmed[peer].add(kind, channel, self._acks.number + 1)
+        if peer not in self._to_confirm and peer in self._linked:
+            self._to_confirm.add(peer)
+            self.call_later(CONFIRM_S, partial(self._confirm, peer))
+
+    def _confirm(self, peer: str) -> None:
+        """Ask a peer to confirm the messages so far. Any notice of missed ones goes first."""
+        if self.is_backed_up(peer):
+            self.call_later(ACK_TIMEOUT_S, partial(self._confirm, peer))
+            return
+        self._to_confirm.discard(peer)
+        if peer in self._names:
+            self._acks.expect((), ignore)  # nothing waits for the answer
+            self._send(peer, SubscriptionUpdate([], self._acks.number))
 
     def receivers(self, kind: SubscriptionType, channel: bytes) -> int:
         """Return the number of clients on peers that would receive a message on this channel."""
@@ -184,6 +218,8 @@ class PeerSubscriptions:
         """Handle a link to or from ``peer`` going up or down."""
         if not up:
             self._names.pop(peer, None)
+            self._missed.pop(peer, None)  # they are still unconfirmed
+            self._linked.discard(peer)
             self._acks.acknowledge(peer, self._acks.number)
         elif self._links.can_send(peer, CHANNELS_MARK):
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True, wants_full_state=True))
@@ -202,6 +238,8 @@ class PeerSubscriptions:
                 elif isinstance(item, SubscriptionUpdate):
                     self._apply_update(peer, item)
                 else:
+                    if peer in self._linked:
+                        self._unconfirmed[peer].confirm(item.number)
                     self._acks.acknowledge(peer, item.number)
             except Exception as error:  # noqa: BLE001 -- the remaining items are for other clients
                 containment.handle("pubsub", error)
@@ -216,6 +254,8 @@ class PeerSubscriptions:
                     names.put(KINDS[number], name, clients)
             else:
                 names.drop(KINDS[number], name)
+        if update.complete:
+            self._on_full_state(peer)
         for number, name in update.missed:
             self.disconnect(KINDS[number], name)
         self.hold_until(update.after)
@@ -223,6 +263,21 @@ class PeerSubscriptions:
             self._send(peer, SubscriptionAck(update.number))
         if update.wants_full_state:
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True))
+
+    def _on_full_state(self, peer: str) -> None:
+        """Report the losses of a failed link, now that the peer's subscriptions are known."""
+        boot_id = self.boot_of(peer)
+        has_restarted, self._boot_ids[peer] = self._boot_ids.get(peer, boot_id) != boot_id, boot_id
+        if peer in self._linked:
+            return
+        self._linked.add(peer)
+        if (lost := self._unconfirmed.pop(peer, None)) is None or has_restarted:  # its subscribers are new
+            return
+        for kind, channel in lost.channels:
+            self.note_dropped(peer, kind, channel)
+        if lost.overflow:
+            self._unconfirmed[peer].overflow = self._acks.number + 1
+            self._missed_by(peer).update((kind, name) for kind in KINDS for name in self._names[peer].by_type[kind])
 
     # ------------------------------------------------------------ subscriber counts
     def counts(self, kind: SubscriptionType) -> dict[bytes, int]:

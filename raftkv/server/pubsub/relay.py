@@ -1,7 +1,7 @@
 """Passes the messages of ordinary channels to one node of every other shard, which publishes them there.
 
 Each shard has one call in flight, which keeps a node's messages in order. As in Redis, delivery is at most once: the
-messages of a failed call are lost.
+messages of a failed call may be lost, so their subscribers are disconnected.
 
 Messages from different shards take different paths. So a request that has published gets its reply only once the nodes with
 subscribers have its messages, which no later message can then overtake.
@@ -118,9 +118,11 @@ class ShardRelay:
         messages, outbox.messages, outbox.size = outbox.messages, [], 0
         outbox.is_sending = bool(messages)
         if messages:
-            self._shards.call(shard, PUBLISH, messages, partial(self._sent, shard, self._acks.number))
+            self._shards.call(shard, PUBLISH, messages, partial(self._sent, shard, messages, self._acks.number))
 
-    def _sent(self, shard: int, number: int, _result: object, error: RaftKVError | None) -> None:
+    def _sent(
+        self, shard: int, messages: list[tuple[bytes, bytes]], number: int, _result: object, error: RaftKVError | None
+    ) -> None:
         outbox = self._outboxes[shard]
         number = number if outbox.messages else self._acks.number
         self._send(shard)
@@ -129,6 +131,8 @@ class ShardRelay:
             self._acks.acknowledge(shard, number)
         else:
             self._report_loss(shard, error.message)
+            for channel in dict(messages):
+                self._links.note_dropped(shard, channel)
             self._acks.give_up(shard)
 
     def _report_loss(self, shard: int, reason: str) -> None:

@@ -92,6 +92,7 @@ class PubSub(Component):
         events.link_changed.subscribe(self.peers.on_link)
         events.messages.register(CHANNELS_MARK, self.peers.on_message)
         events.apply_failed.subscribe(lambda _error: self.entry_messages.clear())
+        events.snapshot_received.subscribe(contain("pubsub")(self._on_snapshot))
 
     # ------------------------------------------------------------ subscriptions
     def subscribe(self, client: Client, kind: SubscriptionType, names: list[bytes], *, wait: bool) -> Reply:
@@ -181,6 +182,12 @@ class PubSub(Component):
         groups = [clients for names in tables for clients in names.values()]
         for client in {number: client for clients in groups for number, client in clients.items()}.values():
             client.close()
+
+    def _on_snapshot(self) -> None:
+        """Disconnect all subscribers, because the entries that a snapshot replaces may have published to any of them."""
+        for kind in KINDS:
+            for name in [*self._subscribers.by_type[kind]]:
+                self._disconnect(kind, name)
 
     def _disconnect(self, kind: SubscriptionType, name: bytes) -> None:
         for client in [*self._subscribers.by_type[kind].get(name, {}).values()]:

@@ -46,6 +46,7 @@ class ShardLinks(Component):
         self._outboxes: dict[str, list[bytes]] = {}
         """The messages that wait for the call in flight to each node."""
         self._counts = PeerSubscriptions(self, self._targets, pubsub.peers.call_later)
+        self._counts.boot_of = lambda peer: self._run_ids.get(peer, "")
         pubsub.count_other_shards(self._counts)
         shards.register(SUBSCRIPTIONS, self._receive)
 
@@ -59,7 +60,7 @@ class ShardLinks(Component):
 
     def note_dropped(self, shard: int, channel: bytes) -> None:
         """Have the nodes of a shard disconnect the subscribers who should have received a message."""
-        for peer in self._counts.subscribed_to(CHANNEL, channel):
+        for peer in (*self._run_ids, *self._failed):
             if peer.startswith(f"{shard}/"):
                 self._counts.note_dropped(peer, CHANNEL, channel)
 

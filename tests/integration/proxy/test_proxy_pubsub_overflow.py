@@ -13,3 +13,15 @@ def test_an_overflow_between_shards_disconnects_the_subscriber(make_sharded):
         publisher.request("EVAL", burst, 1, cluster.key_in(1))
         with pytest.raises(ConnectionError):
             subscriber.read()
+
+
+def test_a_failed_call_between_shards_disconnects_the_subscriber(make_sharded):
+    cluster = make_sharded(2, proxy=True, fsync="no")
+    with cluster.connect_proxy(1) as subscriber, cluster.connect_proxy() as publisher:
+        subscriber.request("SUBSCRIBE", "c")
+        cluster[1].pause(0)
+        publisher.request("PUBLISH", "c", "may be lost")
+        cluster[0].wait_until(lambda: "not reaching a shard" in cluster[0].log(0), "the call fails")
+        cluster[1].resume(0)
+        with pytest.raises(ConnectionError):
+            [subscriber.read() for _ in range(2)]

@@ -75,6 +75,21 @@ def test_restarted_node_receives_and_publishes_again(cluster, wait_until):
         pass
 
 
+def test_a_partition_disconnects_only_the_subscribers_that_missed_a_message(make_cluster, wait_until):
+    cluster = make_cluster(faults="yes")
+    with cluster.connect(0) as misses, cluster.connect(0) as stays, cluster.connect(1) as publisher:
+        misses.request("SUBSCRIBE", "news")
+        stays.request("SUBSCRIBE", "quiet")
+        publisher.request("FAULT", "CUT", "*")
+        publisher.request("PUBLISH", "news", "lost")
+        publisher.request("FAULT", "HEAL")
+        with pytest.raises(ConnectionError):
+            misses.read()
+        wait_until(lambda: publisher.request("PUBSUB", "NUMSUB", "quiet")[1], "the subscription is known again")
+        publisher.request("PUBLISH", "quiet", "m")
+        assert stays.read() == [b"message", b"quiet", b"m"]
+
+
 def test_sentinel_clients_are_notified_of_a_new_leader(cluster, wait_until):
     old = cluster.leader()
     watcher = subscribed(cluster, (old + 1) % 3, "+switch-master")

@@ -20,6 +20,7 @@ from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client
 from raftkv.server.pubsub import CHANNELS_MARK, PeerSubscriptions, PubSub, ordering
 from raftkv.server.pubsub.acks import ACK_TIMEOUT_S
 from raftkv.server.pubsub.peers import Published, SubscriptionUpdate
+from raftkv.server.runtime import GroupEvents
 from raftkv.versions import V3, V4
 
 
@@ -68,8 +69,9 @@ class Net:
 class Node:
     def __init__(self, net, name, names):
         self.net, self.name, self.clients = net, name, count(1)
-        self.applied = 0
+        self.applied, self.boot_id = 0, "first"
         others = PeerSubscriptions(self, lambda: [item for item in names if item != name], net.later)
+        others.boot_of = lambda peer: net.nodes[peer].boot_id
         self.pubsub = PubSub(others, applied=lambda: self.applied)
 
     def apply(self, *messages):
@@ -97,12 +99,13 @@ class Listener:
 
     def __init__(self, node):
         self.node, self._parser, self.received = node, ReplyParser(), []
+        self.is_closed = False
         self.client = Client(
             id=next(node.clients),
             address="",
             local_address="",
             created=0,
-            close=lambda: None,
+            close=lambda: setattr(self, "is_closed", True),
             write=lambda _: None,
             push=self._on_push,
             proto=3,
@@ -416,3 +419,91 @@ def test_a_subscriber_is_disconnected_instead_of_missing_a_message(is_link_full,
     net.settle(ACK_TIMEOUT_S)
     assert closed == [b"c", b"c*"]
     assert not any(listener.received for listener in listeners)
+
+
+@pytest.fixture
+def linked():
+    """The network, the publisher ``a``, and subscribers on ``b``. The first two get the messages of the channel ``c``."""
+    net, listeners = Net("a", "b"), []
+    for kind, name in [(CHANNEL, b"c"), (PATTERN, b"c*"), (CHANNEL, b"other"), (SHARD, b"c")]:
+        listeners.append(net.nodes["b"].connect())
+        listeners[-1].listen(kind, name)
+    net.settle()
+    return net, net.nodes["a"].pubsub, lambda: [at for at, one in enumerate(listeners) if one.is_closed]
+
+
+def flap(net):
+    net.set_link("a", "b", False)
+    net.set_link("a", "b", True)
+
+
+@pytest.mark.parametrize("when", ["in flight", "while down", "before the full state", "and the notice too"])
+def test_a_message_that_a_link_loses_disconnects_its_subscribers(linked, when):
+    net, publisher, closed = linked
+    if when != "in flight":
+        net.set_link("a", "b", False)
+    if when == "before the full state":
+        net.set_link("a", "b", True)
+    publisher.publish(CHANNEL, b"c", b"lost")
+    net.run_timers(net.now + (when != "before the full state"))
+    if when != "before the full state":
+        flap(net)
+    if when == "and the notice too":
+        net.silent.add("b")
+        net.settle(ACK_TIMEOUT_S)
+        net.silent.clear()
+        flap(net)
+    net.settle()
+    assert closed() == [0, 1]
+
+
+def test_a_link_that_loses_no_message_disconnects_nobody(linked):
+    net, publisher, closed = linked
+    publisher.publish(CHANNEL, b"c", b"received")
+    net.settle(ACK_TIMEOUT_S)
+    net.set_link("a", "b", False)
+    publisher.publish(CHANNEL, b"unheard", b"m")
+    net.set_link("a", "b", True)
+    net.settle(ACK_TIMEOUT_S)
+    assert closed() == []
+
+
+def test_a_loss_is_reported_once_and_also_to_a_subscriber_that_the_publisher_did_not_know(linked):
+    net, publisher, _ = linked
+    net.set_link("a", "b", False)
+    (early := net.nodes["b"].connect()).listen(CHANNEL, b"new")
+    publisher.publish(CHANNEL, b"new", b"lost")
+    net.set_link("a", "b", True)
+    net.settle(ACK_TIMEOUT_S)
+    (late := net.nodes["b"].connect()).listen(CHANNEL, b"new")
+    flap(net)
+    net.settle(ACK_TIMEOUT_S)
+    assert (early.is_closed, late.is_closed) == (True, False)
+
+
+def test_the_subscribers_of_a_restarted_node_did_not_miss_earlier_messages(linked):
+    net, publisher, closed = linked
+    net.set_link("a", "b", False)
+    publisher.publish(CHANNEL, b"c", b"for the earlier process")
+    net.nodes["b"].boot_id = "second"
+    net.set_link("a", "b", True)
+    net.settle(ACK_TIMEOUT_S)
+    assert closed() == []
+
+
+def test_losses_on_too_many_channels_to_remember_disconnect_all_subscribers(linked):
+    net, publisher, closed = linked
+    net.set_link("a", "b", False)
+    for number in range(10_000):
+        publisher.publish(CHANNEL, b"%d" % number, b"m")
+    net.set_link("a", "b", True)
+    net.settle()
+    assert closed() == [0, 1, 2, 3]
+
+
+def test_a_snapshot_disconnects_the_subscribers_because_its_entries_may_have_published(linked):
+    net, _, closed = linked
+    net.nodes["b"].pubsub.attach(events := GroupEvents())
+    events.snapshot_received.emit()
+    net.settle()
+    assert closed() == [0, 1, 2, 3]
