@@ -77,7 +77,7 @@ def _with_all_rules(argv: Argv, _version: int) -> Argv:
 @versioned
 def with_creator(argv: Argv, user: str, _version: int = LATEST) -> Argv:
     """Record the user in HOOK.ADD, wrapped or not. Return any other command unchanged."""
-    inner = unwrap_script(argv)
+    inner = argv[3:] if argv[0].upper() == AS and len(argv) > 3 else argv  # a client may use any case
     if inner[0].upper() != HOOK_ADD or len(inner) < 3:
         return argv
     return [AS, ALL_RULES if inner is argv else argv[1], _USER + user.encode(), *inner]

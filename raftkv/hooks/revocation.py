@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
+from weakref import WeakKeyDictionary
 
 from raftkv.access.permissions import HOOK_ADD, Rights, rights_of
 from raftkv.access.scripts import ALL_RULES, RestrictedCaller
@@ -19,6 +21,9 @@ from raftkv.errors import LimitError
 from raftkv.hooks.hook import Hook
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
+
+_FOUND: Final[WeakKeyDictionary[Hook, tuple[Mapping[str, User], bytes | None]]] = WeakKeyDictionary()
+"""For each hook that names no user, the last users that were searched, and the result. A change replaces the mapping."""
 
 
 @dataclass(slots=True)
@@ -67,6 +72,14 @@ def changed_user(keyspace: Keyspace, call: Context, hook: Hook, shown_keys: Iter
 
 def _changed_rules(users: Mapping[str, User], hook: Hook) -> bytes | None:
     """Return the rules of a hook's user: empty if they take nothing from the hook, and None if there is no such user."""
+    if hook.user:
+        return _find_rules(users, hook)
+    if (found := _FOUND.get(hook)) is None or found[0] is not users:
+        found = _FOUND[hook] = users, _find_rules(users, hook)
+    return found[1]
+
+
+def _find_rules(users: Mapping[str, User], hook: Hook) -> bytes | None:
     original, default = hook.rules or ALL_RULES, users.get(DEFAULT_NAME, DEFAULT)
     if hook.user:
         user = default if hook.user == DEFAULT_NAME else users.get(hook.user)

@@ -12,7 +12,7 @@ from raftkv.rules import Rule
 @amends(with_creator)
 def _only_if_wrapped(newer: Rule, argv: Argv, user: str, version: int) -> object:
     """The name is ignored, unless the cluster version rises before the command is logged."""
-    return newer(argv, user, version) if argv[0] == AS else argv
+    return newer(argv, user, version) if argv[0].upper() == AS else argv
 
 
 @replaces(creator_of)

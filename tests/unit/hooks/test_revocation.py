@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.access.permissions import rights_of
+from raftkv.access.scripts import with_creator
 from raftkv.access.users import User
+from raftkv.hooks import revocation
 from raftkv.machine.users import change_group
 from raftkv.versions import LATEST, V10
 from tests.unit.commands.json_nodes import to_argv
@@ -95,3 +98,20 @@ def test_a_prepared_transaction_neither_delays_a_revocation_nor_skips_its_hook(r
     assert commit(shard) == b"+OK\r\n"
     value, refusal = shard.run("GET a", "SET a w")
     assert (value, refusal.code) == (b"V", "REJECTED")
+
+
+@pytest.mark.parametrize("version", [V10, LATEST])
+@pytest.mark.parametrize("wrapper", ["RAFT.AS", "raft.as"])
+def test_a_hook_that_a_client_has_wrapped_names_that_clients_user(wrapper, version):
+    argv = with_creator(to_argv(f"{wrapper} +@all user:bob HOOK.ADD h a AFTER log"), "ada", version)
+    assert argv == to_argv("RAFT.AS +@all user:ada HOOK.ADD h a AFTER log")
+
+
+def test_a_hook_without_a_user_searches_the_users_only_after_they_have_changed(monkeypatch):
+    node, seen = hooked("AFTER log", V10), []
+    monkeypatch.setattr(revocation, "rights_of", lambda selectors: seen.append(selectors) or rights_of(selectors))
+    assert node.write("SET a v") == "OK"
+    seen.clear()
+    assert (node.write("SET a v"), seen) == ("OK", [])
+    node.apply_group(users(node))
+    assert "deleted or changed" in node.write("SET a v").message
