@@ -62,21 +62,28 @@ def check_scripts(part: Part, alarm: CommandError) -> None:
             raise discarded(alarm)
 
 
+def is_far_ahead(context: Context, time_ms: int) -> bool:
+    """Return whether a part that runs at ``time_ms`` must neither find nor set deadlines."""
+    return time_ms - context.now_ms > AHEAD_MS_MAX
+
+
 @versioned
 def check_time(context: Context, shard: int | None, keys: frozenset[bytes] | None, time_ms: int) -> None:
-    """Refuse to run at the time of a shard that is far ahead, at which live keys could seem expired. ``keys`` is None
-    if the part may use any key of its slots.
+    """Refuse to run at the time of a shard that is far ahead, at which live keys could seem expired, and new TTLs
+    would last too long. ``keys`` is None if the part may use any key of its slots.
+
+    A key counts in every database, because only the coordinator knows in which ones it has read the key.
     """
-    if (ahead_ms := time_ms - context.now_ms) <= AHEAD_MS_MAX:
+    if not is_far_ahead(context, time_ms):
         return
     for database in context.keyspace.databases:
         if database.next_expiry_ms is not None and (
             keys is None or any(key in database.expiries or type(database.stored(key)) is ExpiringHash for key in keys)
         ):
             raise LimitError(
-                f"another shard's time is {ahead_ms / 1000:.0f} s ahead of that of shard {shard}, whose keys would expire early; "
-                "nothing was done. Synchronize the clocks of all hosts. If they agree, one was ahead earlier: move the "
-                "slots off that other shard"
+                f"another shard's time is {(time_ms - context.now_ms) / 1000:.0f} s ahead of that of shard {shard}, whose "
+                "keys would expire at the wrong time; nothing was done. Synchronize the clocks of all hosts. If they "
+                "agree, one was ahead earlier: move the slots off that other shard"
             )
 
 

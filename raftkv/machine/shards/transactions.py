@@ -571,21 +571,23 @@ class TransactionState:
         room: int,
         *,
         out_of_memory: bool,
-        lifts_alarm: bool = True,
+        is_trial: bool = False,
     ) -> list[Reply] | CommandError:
         keyspace, runner, part = context.keyspace, self._host.runner, order.part
+        checks_time = admission.is_far_ahead(context, time_ms) and (is_trial or isinstance(order, orders.Decide))
+        savepoint = atomicity.begin(context) if checks_time else None
         before = keyspace.now_ms, context.out_of_memory, runner.guard, runner.refusal
         keyspace.now_ms, context.out_of_memory, runner.guard = time_ms, out_of_memory, None
         context.db_index = part.database
         is_shared = isinstance(order, orders.Prepare) or bool(order.others)
         context.has_other_parts = is_shared and is_marked(order.id)
-        if lifts_alarm := lifts_alarm and runner.refusal is not None and order.id in self.prepared:
+        if lifts_alarm := not is_trial and runner.refusal is not None and order.id in self.prepared:
             runner.set_refusal(None)
         try:
             reads = nullcontext(commands) if trial is None else reads_of(trial, context, commands)
             limits = nullcontext() if trial is None or context.is_decided else limits_of(trial, context, runner.growth)
             with _random_values(context, order.id), limits, reads as repeatable:
-                return run_admitted(
+                found = run_admitted(
                     self._host,
                     context,
                     repeatable,
@@ -598,6 +600,13 @@ class TransactionState:
             context.has_other_parts = False
             if lifts_alarm:
                 runner.set_refusal(refusal)
+        if savepoint is not None:
+            try:  # the keys had no deadlines when the part was admitted
+                admission.check_time(context, self._host.shards.number, self._claim(context, order).keys, time_ms)
+            except CommandError as error:
+                found = error
+            atomicity.end(savepoint, is_refused=isinstance(found, CommandError))
+        return found
 
     def _try_part(
         self, context: Context, order: orders.Prepare, time_ms: int, allowance: int
@@ -620,9 +629,7 @@ class TransactionState:
         context.monitor = context.on_denied = context.on_caught_error = None
         with self._reply_room(context, allowance) as room:
             is_full = context.out_of_memory
-            found = self._execute(
-                context, order, commands, time_ms, trial, room, out_of_memory=is_full, lifts_alarm=False
-            )
+            found = self._execute(context, order, commands, time_ms, trial, room, out_of_memory=is_full, is_trial=True)
             context.monitor, context.on_denied, context.on_caught_error = reporters
             added, time_us = max(growth.grown - grown_before, 0), library.time_us
             savepoint.roll_back()
@@ -806,6 +813,8 @@ def _needs_trial(context: Context, order: orders.Prepare, allowance: int) -> boo
     part = order.part
     if order.round == orders.OPEN:
         return bool(order.at_ms and part.commands)
+    if admission.is_far_ahead(context, order.at_ms) and has_writes(part, context.version):
+        return True
     return may_be_refused(context, part.commands, REPLY_BYTES_MAX) and (allowance > 0 or _affects_writes(context, part))
 
 

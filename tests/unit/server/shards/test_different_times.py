@@ -47,3 +47,36 @@ def test_keys_without_a_ttl_and_small_differences_are_served(skew_ms, options):
     direct(world, "SET", f"{{{behind}}}other", 1, "EX", 60)
     assert not isinstance(run(world, ["RENAME", behind, ahead]), RaftKVError)
     assert direct(world, "GET", ahead) == b"1"
+
+
+EXPIRING = {
+    "rename": lambda behind, ahead: ["RENAME", ahead, behind],
+    "msetex": lambda behind, ahead: ["MSETEX", 2, behind, 2, f"{{{ahead}}}new", 2, "NX", "EX", 60],
+    "script": lambda *keys: ["EVAL", "redis.call('DEL', KEYS[2]) redis.call('SETEX', KEYS[1], 60, 2)", 2, *keys],
+    "field": lambda behind, ahead: [
+        *("EVAL", "redis.call('DEL', KEYS[1]) redis.call('HSETEX', ARGV[1], 'EX', 60, 'FIELDS', 1, 'f', 1)"),
+        *(1, ahead, behind),
+    ],
+}
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+@pytest.mark.parametrize("name", EXPIRING)
+def test_a_request_that_would_set_a_ttl_that_lasts_too_long_is_refused(shard, name):
+    world, behind, ahead = skewed(shard, HOUR_MS)
+    direct(world, "SET", ahead, 1, "EX", 60)
+    reply = run(world, EXPIRING[name](behind, ahead))
+    assert isinstance(reply, RaftKVError), direct(world, "TTL", behind)
+    assert "3600 s ahead" in reply.message
+    assert reply.definite
+    world.wait(0.5)
+    assert not any(group.machine.transactions.prepared for group in world.groups)
+    assert (direct(world, "EXISTS", behind), direct(world, "GET", ahead)) == (0, b"1")
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+def test_a_ttl_counts_in_a_database_that_the_shard_does_not_know_to_be_read(shard):
+    world, behind, ahead = skewed(shard, HOUR_MS)
+    world[1 - shard].run(["SET", behind, 1, "EX", 60], ["MOVE", behind, 1])
+    script = "redis.call('SELECT', 1) return redis.call('SET', KEYS[2], redis.call('EXISTS', KEYS[1]))"
+    assert "3600 s ahead" in run(world, ["EVAL", script, 2, behind, ahead]).message
