@@ -77,7 +77,7 @@ def _shard_point(ctx: Context, index: int) -> Point:
     history = History.find(ctx.keyspace)
     if history is None or index > history.newest_index:
         _require_past(ctx, index // INDEXES_PER_MS)
-    return Point(by_time=False, at=index)
+    return Point(by_time=False, at=index, spans_shards=ctx.has_other_parts)
 
 
 def _require_past(ctx: Context, time_ms: int) -> None:

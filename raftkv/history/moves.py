@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftkv.history.rule import Rule
-from raftkv.history.versions import Natural, Version, in_batches, shard_index
+from raftkv.history.versions import Natural, PartVersion, Version, in_batches, shard_index, with_moments
 from raftkv.serialization import encode_msgpack
 from raftkv.store.placement import Placement
 from raftkv.store.value_types.registry import BY_NUMBER
@@ -34,7 +34,17 @@ class MovedVersions(Struct, array_like=True):
     """Release 0.2.0 ignores this field, which is 0 below cluster version 11."""
 
 
-decode_moved: Final = msgspec.msgpack.Decoder(MovedVersions).decode
+class _Decoded(MovedVersions):
+    versions: list[PartVersion]  # type: ignore[assignment]  # it reads both forms
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Decoded).decode
+
+
+def decode_moved(record: bytes) -> MovedVersions:
+    moved = _decode(record)
+    versions = [with_moments(version, version.moments) for version in moved.versions]
+    return MovedVersions(moved.database, moved.prefix, moved.oldest_index, moved.oldest_ms, versions, moved.shift_ms)
 
 
 def pack_versions(rules: list[tuple[int, Rule]], slots: range, shift_ms: int) -> Iterator[bytes]:
@@ -60,7 +70,7 @@ def limit_to_present(records: list[MovedVersions], now_ms: int, newest_index: in
             moved.oldest_index, moved.oldest_ms = indexes[moved.oldest_index], now_ms
         for at, version in enumerate(moved.versions):
             if version.time_ms > now_ms:
-                moved.versions[at] = replace(version, index=indexes[version.index], time_ms=now_ms)
+                moved.versions[at] = replace(with_moments(version, ()), index=indexes[version.index], time_ms=now_ms)
 
 
 def check_versions(record: bytes, slots: range, placement: Placement) -> None:

@@ -85,7 +85,8 @@ def _past_context(ctx: Context, point: Point, inner: Command, argv: Argv) -> Con
         if rule.prefix not in clocks:
             clocks[rule.prefix] = rule.time_at(point)
         if version is not None and not version.is_deleted:
-            clocks[rule.prefix] = max(clocks[rule.prefix], version.time_ms)
+            if not point.by_time:
+                clocks[rule.prefix] = max(clocks[rule.prefix], version.time_ms)
             db.set(key, version.value())
             if version.expires_ms is not None:
                 db.set_expiry(key, version.expires_ms)

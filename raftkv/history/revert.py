@@ -109,6 +109,7 @@ def revert(ctx: Context, argv: Argv) -> Reply:
     point = parse_point(ctx, argv[1], argv[2])
     keys: Iterable[bytes] = [name]
     if kind == b"PREFIX":
+        point = point._replace(spans_shards=True)  # in its dry run too
         keys = rule.changed_since(point, name)
         ctx.charge(_SCANNED_VERSION_STEPS * rule.versions)
     writes = _plan(ctx, rule, point, keys)

@@ -15,8 +15,9 @@ The numbers here are part of what a log entry means, so changing one takes a new
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, MutableSequence, Sequence
+from itertools import islice
 from operator import attrgetter
 from typing import Annotated, Final, Literal, TypeAlias
 
@@ -27,12 +28,17 @@ from raftkv.errors import CommandError
 from raftkv.history.versions import (
     DEFERRED,
     ELEMENTS_MAX,
+    INDEXES_PER_MS,
     PACKED_BYTES_MAX,
     VERSION_BYTES,
+    Moment,
     Natural,
+    PartVersion,
     Point,
     Recorder,
     Version,
+    moments_of,
+    with_moments,
 )
 from raftkv.protocol.slots import SlotOf
 from raftkv.store.keyspace import Database
@@ -90,6 +96,10 @@ class Rule:
         """The versions after the horizon, oldest first."""
         self.changed: dict[bytes, bytes] = {}
         """The keys that the running entry has changed, each with its last cause. Empty between entries."""
+        self.decided: dict[bytes, tuple[Moment | None, ...]] = {}
+        """The moments of those that a part has changed. None stands for that of the entry."""
+        self._spreads = Counter[int]()
+        """The number of part versions by the bit length of their spread."""
         self._added_bytes = 0
         """The size of the versions that were added since the last trimming."""
         self._slot_of: SlotOf = key_slot
@@ -127,7 +137,7 @@ class Rule:
 
         A key's oldest version also answers for the points between its own entry and the horizon.
         """
-        version = _last_until(self.versions_of(key), point)
+        version = self._current_at(self.versions_of(key), point)
         if version is None or self.state != "recording":
             self.check(point)
         if version is not None and version.is_gap:
@@ -138,6 +148,32 @@ class Rule:
             )
             raise _too_old(f"the value that a key got at index {version.index} is a gap: {reason}. See HISTORY.LIST")
         return version
+
+    def _spread(self, point: Point) -> int:
+        """Return how far from its own entry a version may have taken effect, in the unit of ``point``."""
+        if not (self._spreads and (point.by_time or point.spans_shards)):
+            return 0
+        return (1 << max(self._spreads)) // (INDEXES_PER_MS if point.by_time else 1) + 1
+
+    def _current_at(self, versions: Sequence[Version], point: Point) -> Version | None:
+        """Return the version that holds exactly the writes up to ``point``. Raise TOOOLD if the key never had that."""
+        if not (spread := self._spread(point)):
+            return _last_until(versions, point)
+        position = _TIME if point.by_time else _INDEX
+        count, end = (bisect_right(versions, at, key=position) for at in (point.at - spread, point.at + spread))
+        has_later = False
+        for version in islice(versions, count, end):
+            earlier = [moment[point.by_time] <= point.at for moment in moments_of(version)]
+            has_later |= not all(earlier)
+            if has_later and any(earlier):
+                raise _too_old(
+                    "this point would show a part of a transaction across shards, because no version of a key holds just "
+                    "the writes before it; choose another point, and check that the clocks of all hosts agree"
+                )
+            count += not has_later
+        if not count and versions and versions[0].index <= self.oldest_index:
+            self.check(Point(point.by_time, -1))  # the version before it has been trimmed
+        return versions[count - 1] if count else None
 
     def time_at(self, point: Point) -> int:
         """Return the time of ``point``. For an index, this is the time of the rule's last change at or before it, as
@@ -157,10 +193,12 @@ class Rule:
         self.check(point)
         seen = {key for key in self.changed if key.startswith(prefix)}
         yield from sorted_in_chunks(seen)
-        position = _TIME if point.by_time else _INDEX
+        position, spread = _TIME if point.by_time else _INDEX, self._spread(point)
         for version in reversed(self._log):
-            if position(version) <= point.at:
+            if position(version) + spread <= point.at:
                 return
+            if spread and all(moment[point.by_time] <= point.at for moment in moments_of(version)):
+                continue
             if version.key.startswith(prefix) and version.key not in seen:
                 seen.add(version.key)
                 yield version.key
@@ -191,7 +229,7 @@ class Rule:
 
     def record_changes(self, database: Database, recorder: Recorder) -> None:
         """Add a version for each key that the entry has changed."""
-        changed, self.changed = self.changed, {}
+        changed, decided, self.changed, self.decided = self.changed, self.decided, {}, {}
         if self.state == "overflow":
             return
         keys_max = self.max_bytes // VERSION_BYTES
@@ -205,6 +243,8 @@ class Rule:
                 continue  # the key existed only within this entry
             if version.content == DEFERRED:
                 self._slots_left = SLOTS
+            if decided and (moments := decided.get(key)):
+                version = with_moments(version, tuple(item or (version.index, version.time_ms) for item in moments))
             self._record(version)
 
     def scan(self, database: Database, recorder: Recorder) -> None:
@@ -240,6 +280,8 @@ class Rule:
             self._by_key[version.key] = deque(versions)
         self.bytes += version.size
         self.versions += 1
+        if type(version) is PartVersion:
+            self._spreads[version.spread.bit_length()] += 1
         self.checksum ^= version.checksum
         if self._slot_bytes is not None:
             self._slot_bytes[self._slot_of(version.key)] += version.encoded_size
@@ -282,6 +324,7 @@ class Rule:
         self._by_key, self._log = {}, deque()
         discard(garbage)
         self.bytes = self._current_bytes = self.versions = self.checksum = 0
+        self._spreads.clear()
         self._slot_bytes = None
 
     def _pass_entry(self) -> int:
@@ -304,6 +347,8 @@ class Rule:
         del versions[0]
         self.bytes -= version.size
         self.versions -= 1
+        if type(version) is PartVersion:
+            self._spreads -= Counter([version.spread.bit_length()])
         self.checksum ^= version.checksum
         if self._slot_bytes is not None:
             self._slot_bytes[self._slot_of(version.key)] -= version.encoded_size

@@ -22,7 +22,16 @@ from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError, LimitError
 from raftkv.history.moves import MovedVersions, check_versions, decode_moved, limit_to_present, pack_versions
 from raftkv.history.rule import Rule, RuleHeader
-from raftkv.history.versions import SHARD_INDEX_MIN, Natural, Recorder, Version, in_batches, shard_index
+from raftkv.history.versions import (
+    SHARD_INDEX_MIN,
+    Moment,
+    Natural,
+    PartVersion,
+    Recorder,
+    in_batches,
+    shard_index,
+    with_moments,
+)
 from raftkv.serialization import encode_msgpack
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.extensions import Extension, register
@@ -47,7 +56,7 @@ SCANNING_WORK: Final = 20_000
 _PREFIX: Final = attrgetter("prefix")
 _decode_rules: Final = msgspec.msgpack.Decoder(list[tuple[int, RuleHeader]]).decode
 _decode_definitions: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, Natural, Natural]]).decode
-_decode_versions: Final = msgspec.msgpack.Decoder(tuple[Natural, bytes, list[Version]]).decode
+_decode_versions: Final = msgspec.msgpack.Decoder(tuple[Natural, bytes, list[PartVersion]]).decode
 
 
 @register
@@ -66,6 +75,8 @@ class History(Extension):
         """The lower-case form of each cause, so that versions share one object."""
         self._entry_index = 0
         """The index that the versions of the ending entry get."""
+        self.decided: Moment | None = None
+        """While the part of a transaction commits, the moment of its decision."""
 
     # ------------------------------------------------------------ rules
     def rules(self, database: int) -> list[Rule]:
@@ -144,6 +155,11 @@ class History(Extension):
             elif before != cause:
                 self.keyspace.on_rollback(rule.changed.__setitem__, key, before)
             rule.changed[key] = self._causes.setdefault(cause, cause)
+            if self.decided is not None or rule.decided.get(key):
+                moments = rule.decided.get(key) or (() if before is None else (None,))
+                if self.decided not in moments:
+                    self.keyspace.on_rollback(rule.decided.__setitem__, key, rule.decided.get(key, ()))
+                    rule.decided[key] = (*moments, self.decided)
 
     def end_entry(self, index: int, /) -> None:
         limits, now_ms = self.keyspace.job_limits, self.keyspace.now_ms
@@ -152,7 +168,7 @@ class History(Extension):
         # A full node still accepts writes such as EXPIRE. They get gaps, and the scan records their keys later.
         recorder = Recorder(self._entry_index, now_ms, 0 if self._is_paused else RECORDING_WORK, room)
         for number, rule in self._all:
-            if rule.changed:
+            if rule.changed or rule.decided:
                 rule.record_changes(self.keyspace.databases[number], recorder)
 
     @property
@@ -188,6 +204,11 @@ class History(Extension):
     def newest_index(self) -> int:
         """The highest index that any rule holds. Later versions get higher ones."""
         return max([rule.newest_index for _, rule in self._all], default=0)
+
+    @property
+    def moment(self) -> Moment:
+        """That of the running entry, on a shard."""
+        return shard_index(self.keyspace.now_ms, self.newest_index), self.keyspace.now_ms
 
     @property
     def has_shard_indexes(self) -> bool:
@@ -299,7 +320,7 @@ class History(Extension):
         if rule is None:
             raise ValueError("versions belong to no history rule")
         for version in versions:
-            rule.load(version)
+            rule.load(with_moments(version, version.moments))
 
     def release(self) -> None:
         for _, rule in self._all:

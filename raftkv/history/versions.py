@@ -3,6 +3,9 @@
 A slot's versions move with it, and shards have separate logs. So on a shard, the ``index`` of a version is a hybrid
 logical clock (:func:`shard_index`), which orders the versions of all shards and never equals a log index.
 
+The shards commit their parts of a transaction one after another. So that no point shows only some of them, each part counts
+from the *moment* of the decision (:class:`PartVersion`).
+
 The numbers here decide what is recorded and trimmed, so changing one takes a new cluster version.
 """
 
@@ -10,7 +13,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -33,6 +36,7 @@ SHARD_INDEX_MIN: Final = 10**12
 INDEXES_PER_MS: Final = 1000
 
 _FIELDS_BYTES: Final = 40
+_MOMENT_BYTES: Final = 150
 _MEMORY_BYTES_MAX: Final = 16 * PACKED_BYTES_MAX
 """A value that takes more memory than this is a gap, without being packed to find out."""
 _KEY_WORK: Final = 20
@@ -46,6 +50,8 @@ DEFERRED: Final = 3
 """A gap because the entry changed too much to record. A later entry records the key's value."""
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+Moment: TypeAlias = tuple[Natural, Natural]
+"""The index and the time of an entry's versions."""
 
 
 class Point(NamedTuple):
@@ -53,6 +59,8 @@ class Point(NamedTuple):
 
     by_time: bool
     at: int
+    spans_shards: bool = False
+    """Whether other shards answer for the same point. If not, an index stands for the order of this shard's log."""
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -102,6 +110,33 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def value(self) -> Any:
         """Return a new copy of the value. The version must be neither a deletion nor a gap."""
         return BY_NUMBER[self.type_number].unpack(self.packed)
+
+
+class PartVersion(Version, frozen=True, gc=False):
+    """A version that the part of a transaction has written after another shard had decided it."""
+
+    moments: tuple[Moment, ...] = ()
+    """That of the decision, and those of any other writes of the key in the same entry."""
+
+    @property
+    def size(self) -> int:
+        return VERSION_BYTES + len(self.key) + len(self.packed) + _MOMENT_BYTES * len(self.moments)
+
+    @property
+    def spread(self) -> int:
+        """The greatest distance of its moments from its own entry, in indexes."""
+        return max(max(abs(at - self.index), abs(ms - self.time_ms) * INDEXES_PER_MS) for at, ms in self.moments)
+
+
+def with_moments(version: Version, moments: tuple[Moment, ...]) -> Version:
+    """Return a copy with other moments. Without any, it has the stored form of cluster version 10."""
+    fields = msgspec.structs.astuple(version)[: len(Version.__struct_fields__)]
+    return msgspec.structs.replace(PartVersion(*fields), moments=moments) if moments else Version(*fields)
+
+
+def moments_of(version: Version) -> tuple[Moment, ...]:
+    """Return when the writes that a version holds took effect."""
+    return version.moments if isinstance(version, PartVersion) else ((version.index, version.time_ms),)
 
 
 def shard_index(time_ms: int, previous: int) -> int:

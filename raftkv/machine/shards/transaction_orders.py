@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 from raftkv.commands.effects import Cause
 from raftkv.errors import CommandError
 from raftkv.fast import split_replies
+from raftkv.history.versions import Moment
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
 from raftkv.machine.blocked_clients import DECIDES
 from raftkv.machine.components import control_group
@@ -110,6 +111,8 @@ class Decision(Struct, frozen=True, array_like=True, repr_omit_defaults=True):
     """Those of the decider's part."""
     delegations: tuple[Delegation, ...] = ()
     """They need cluster version 11."""
+    moment: Moment | None = None
+    """From when history shows all parts. It is None without history, or unless all shards have cluster version 11."""
 
     def delegated_replies(self, reply: bytes) -> dict[TransactionId, bytes]:
         """Divide the reply to the whole transaction. An error goes to all."""
@@ -166,10 +169,12 @@ class Decide(_Order, frozen=True):
     delegations: tuple[Delegation, ...] = ()
 
 
-class Commit(_Order, frozen=True):
+class Commit(_Order, frozen=True, repr_omit_defaults=True):
     """Runs a prepared part, and releases its locks."""
 
     id: TransactionId
+    moment: Moment | None = None
+    """That of the :class:`Decision`."""
 
 
 class Abort(_Order, frozen=True):
@@ -221,6 +226,7 @@ class Outcome(Struct, frozen=True, array_like=True):
     =========  ==========================================================================================
     prepared   The locks are held since ``time_ms``. An open round has its ``index``, and any packed ``replies``.
     committed  The part has run, with ``replies``. They are None once they have been dropped.
+               ``moment`` is that of an unconfirmed decision.
     aborted    This attempt will never commit.
     forgotten  The attempt is too old or finished, so its outcome is unknown here. ``time_ms`` is the shard's.
     repeated   Another attempt at the same request has committed: that of ``decision``, or else with the
@@ -242,17 +248,18 @@ class Outcome(Struct, frozen=True, array_like=True):
     slot: Slot = 0
     shard: ShardNumber = 0
     decision: Decision | None = None
+    moment: Moment | None = None
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 
-def as_stored(item: TransactionOrder | Decision) -> object:
-    """Leave out an empty list of delegations, which gives the format of cluster version 10."""
-    if not isinstance(item, Decide | Decision) or item.delegations:
-        return item
-    fields = msgspec.structs.astuple(item)[:-1]
-    return (Decide.__name__, *fields) if isinstance(item, Decide) else fields
+def as_stored(item: TransactionOrder | Decision | Outcome) -> object:
+    """Leave out an empty moment and list of delegations, which gives the format of cluster version 10."""
+    fields = msgspec.structs.astuple(item)
+    while item.__struct_fields__[len(fields) - 1] in {"moment", "delegations"} and not fields[-1]:
+        fields = fields[:-1]
+    return (type(item).__name__, *fields) if isinstance(item, _Order) else fields
 
 
 def transaction_group(

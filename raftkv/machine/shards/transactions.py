@@ -31,6 +31,8 @@ from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
 from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
+from raftkv.history.state import History
+from raftkv.history.versions import Moment
 from raftkv.hooks.table import HookTable, hooks_checksum
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.batch import SessionRequest
@@ -224,9 +226,10 @@ class TransactionState:
         try:
             memory = _memory_not_full(context, self._host.runner) if despite_oom else nullcontext()
             with memory, self.around_order(context):
-                return encode_msgpack(self._apply(context, order, parse_int(args[1], low=1) if args[1:] else 0))
+                outcome = self._apply(context, order, parse_int(args[1], low=1) if args[1:] else 0)
         except NoRoomError as error:
-            return encode_msgpack(error.outcome)
+            outcome = error.outcome
+        return encode_msgpack(orders.as_stored(outcome))
 
     def _apply(self, context: Context, order: orders.TransactionOrder, allowance: int) -> Outcome:
         match order:
@@ -235,7 +238,8 @@ class TransactionState:
             case orders.Decide():
                 outcome = self._decide(context, order, allowance)
             case orders.Commit():
-                outcome = self._commit(context, order.id)
+                with _decided_at(context.keyspace, order.moment):
+                    outcome = self._commit(context, order.id)
             case orders.Abort():
                 outcome = self._abort(context, order.id)
             case orders.Resolve():
@@ -252,7 +256,7 @@ class TransactionState:
 
     def _ending_of(self, context: Context, transaction: TransactionId) -> Outcome | None:
         if (decision := self.decisions.get(transaction)) is not None:
-            return Outcome("committed", decision.replies, context.now_ms, decision.index)
+            return Outcome("committed", decision.replies, context.now_ms, decision.index, moment=decision.moment)
         if (decision := self._by_request.get(transaction)) is not None:
             return Outcome("repeated", index=decision.index, decision=decision)
         return None if transaction in self.prepared else self.outcomes.find(transaction, context.now_ms)
@@ -336,11 +340,15 @@ class TransactionState:
         for shard in order.others:
             self.decided[shard] += 1
             _add_to_sum(context, self.decided_sums, shard, order.id)
+        history = History.find(context.keyspace) if order.others and is_marked(order.id) else None
+        moment = None if history is None else history.moment
         if order.others or order.session or once or order.delegations:
             slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
             request = order.layout, order.session, once
-            self._keep(Decision(order.id, order.others, *request, slots, context.index, replies, order.delegations))
-        return Outcome("committed", replies, context.now_ms, context.index)
+            self._keep(
+                Decision(order.id, order.others, *request, slots, context.index, replies, order.delegations, moment)
+            )
+        return Outcome("committed", replies, context.now_ms, context.index, moment=moment)
 
     def _are_open(self, context: Context, delegations: Sequence[orders.Delegation]) -> bool:
         """Return False if one has ended, because its node may then have run the commands by itself."""
@@ -826,6 +834,18 @@ def _affects_writes(context: Context, part: Part) -> bool:
 def _random_values(context: Context, transaction: TransactionId) -> AbstractContextManager[None]:
     """Let a part draw the same values in its trial and when it commits."""
     return context.seeded(xxh3_64_intdigest(encode_msgpack(transaction)))
+
+
+@contextmanager
+def _decided_at(keyspace: Keyspace, moment: Moment | None) -> Iterator[None]:
+    """Let history show the changes of the block from the ``moment`` of their decision."""
+    if (history := History.find(keyspace)) is not None:
+        history.decided = moment
+    try:
+        yield
+    finally:
+        if history is not None:
+            history.decided = None
 
 
 @contextmanager

@@ -630,8 +630,8 @@ class TransactionCoordinator:
             if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
                 attempt.keeps_outcomes = False
                 raise RetryError(BUSY)
-            replies = outcome.replies or []
-            decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, replies, delegations)
+            found = outcome.index, outcome.replies or [], delegations, outcome.moment
+            decision = Decision(attempt.id, others, layout, session, once, (), *found)
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
         attempt.locked, attempt.keeps_outcomes = locked, False
         if is_answered and attempt.read is not None:  # nothing was decided, so the locks end with Abort
@@ -651,7 +651,7 @@ class TransactionCoordinator:
                 lock = orders.deciding_lock(order, reply, despite_oom=attempt.is_despite_oom)
                 await Operation(partial(pop.hand_over, lock))
                 if (outcome := await self._resolve(attempt)).state == "committed":
-                    found = outcome.index, outcome.replies or []
+                    found = outcome.index, outcome.replies or [], (), outcome.moment
                     await self._finish(attempt, Decision(attempt.id, order.others, _NO_LAYOUT, None, None, (), *found))
                 else:
                     attempt.locked = locked

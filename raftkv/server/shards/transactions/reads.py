@@ -82,6 +82,7 @@ def _run(
     if not all(command is not None and "readonly" in command.flags for command in map(data_command, part.commands)):
         return None
     memory = new_budget(context) if len(part.commands) > 1 else None
+    context.has_other_parts = isinstance(order, Prepare) or bool(order.others)
     guard, runner.guard = runner.guard, None  # it allows only one slot
     try:
         replies, size = [], 0

@@ -97,7 +97,9 @@ class Recovery:
 
     async def _resolve(self, transaction: TransactionId, decider: int) -> None:
         outcome = await self._completion.insist(decider, orders.Resolve(transaction), 0)
-        order = orders.Commit(transaction) if outcome.state == "committed" else orders.Abort(transaction)
+        order = (
+            orders.Commit(transaction, outcome.moment) if outcome.state == "committed" else orders.Abort(transaction)
+        )
         await self._replica.commit_group(orders.transaction_group(order))
         self.resolved += 1
 
