@@ -595,11 +595,15 @@ def delegated_entry() -> bytes:
     return header(STAMP_MS, V11) + b"".join(map(encode_group, groups))
 
 
+def _outcome_text(outcome: object) -> str:
+    return repr(outcome).replace(", moment=None", "")
+
+
 def read_packed_entry(path: Path) -> Any:
     machine = StateMachine()
     results = machine.apply(10, path.read_bytes())
     outcomes = [msgspec.msgpack.decode(result, type=two_phase.Outcome) for result in results[2:-1]]
-    return {"results": [*map(repr, (*outcomes, results[-1]))], "keys": list(as_json(machine.keyspace))}
+    return {"results": [*map(_outcome_text, (*outcomes, results[-1]))], "keys": list(as_json(machine.keyspace))}
 
 
 def pops_entry() -> bytes:
@@ -668,7 +672,7 @@ def read_transaction_entry(path: Path) -> Any:
     results = machine.apply(10, path.read_bytes())
     outcomes = [msgspec.msgpack.decode(result, type=two_phase.Outcome) for result in results[3:-2]]
     return {
-        "results": [*map(repr, (*outcomes, *results[-2:]))],
+        "results": [*map(_outcome_text, (*outcomes, *results[-2:]))],
         "keys": list(as_json(machine.keyspace)),
         "transactions": _transactions(machine),
     }
@@ -715,6 +719,23 @@ def history_machine() -> StateMachine:
     for index, lines in enumerate(steps, 7):
         group = plain_group(*(line.encode().split() for line in lines))
         machine.apply(index, header(STAMP_MS + index, V9) + encode_group(group))
+    return machine
+
+
+def machine_with_moments() -> StateMachine:
+    """Return a shard with history, which has committed a part and decided another transaction."""
+    machine, part = history_machine(), two_phase.Part(0, [[b"SET", b"user:1", b"part"]])
+    first, second = (marked(two_phase.TransactionId(b"origin11", number, STAMP_MS)) for number in (1, 2))
+    groups = (
+        orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))))),
+        two_phase.transaction_group(two_phase.Prepare(first, 1, part, 2, 1, 1200)),
+        two_phase.transaction_group(two_phase.Commit(first, (1000 * (STAMP_MS + 25), STAMP_MS + 25))),
+        two_phase.transaction_group(
+            two_phase.Decide(second, 1, part, 2, (1,), encode_layout([b"+OK\r\n"], is_multi=False))
+        ),
+    )
+    for at, group in enumerate(groups, 1):
+        machine.apply(10 + at, header(STAMP_MS + 10 * at, V11) + encode_group(group))
     return machine
 
 
@@ -1397,6 +1418,7 @@ def current() -> Iterator[tuple[str, Any]]:
     )
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     yield "snapshot-1-state-6-cluster-11", lambda path: write_machine_snapshot(path, machine_with_lineage())
+    yield "snapshot-1-state-6-cluster-11-moments", lambda path: write_machine_snapshot(path, machine_with_moments())
     yield "snapshot-1-state-6-cluster-11-pieces", write_snapshot_in_pieces
     if FORM == "c":  # Python only reads the compact form
         yield "snapshot-1-state-6-cluster-11-blocks", write_snapshot_with_stored_blocks
