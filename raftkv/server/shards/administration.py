@@ -47,7 +47,7 @@ from raftkv.server.shards.messages import (
 )
 from raftkv.server.shards.placer import Placer, rule_named
 from raftkv.server.shards.planner import balance
-from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, memory_of, overfilled
+from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, memory_of, overfilled, shortened_history
 from raftkv.server.shards.replica import Memory, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
@@ -163,6 +163,8 @@ class Administration:
             warnings = await overfilled(self._replica, self._rpc, plan.plan, new)
         if self._replica.state.number is None:
             warnings += await broken_by_sharding(self._replica)
+        else:
+            warnings += await shortened_history(self._replica, self._rpc, plan.plan, new)
         return warnings
 
     def _first_directory(self, now_ms: int) -> Directory:

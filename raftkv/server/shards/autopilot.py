@@ -19,7 +19,7 @@ from raftkv.machine.shards.orders import SetDirectory
 from raftkv.server.shards.administration import Administration, Layout, cancelled, with_plan
 from raftkv.server.shards.balancing import READINGS, Assessment, Limits, Proposal, Reading
 from raftkv.server.shards.messages import LOAD, Rebalance
-from raftkv.server.shards.preflight import ask_memory, lack_of_room, overfilled
+from raftkv.server.shards.preflight import ask_memory, lack_of_room, overfilled, shortened_history
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import gather
@@ -134,7 +134,9 @@ class Balancer:
         replica, rpc = self._replica, self._rpc
         planned = [moves.get(slot, owner) for slot, owner in enumerate(layout.owners)]
         directory, plan = with_plan(directory, layout, planned, Rebalance(), None)
-        if warnings := await lack_of_room(rpc, plan.plan, {}) or await overfilled(replica, rpc, plan.plan, {}):
+        warnings = await lack_of_room(rpc, plan.plan, {}) or await overfilled(replica, rpc, plan.plan, {})
+        # The busier shard usually has the shorter history, so waiting for equal horizons would prevent all moves.
+        if warnings := warnings or await shortened_history(replica, rpc, plan.plan, {}, only_lost=True):
             raise RaftKVError(warnings[0])
         routes = tuple(sorted({(item.source, item.target) for item in plan.plan}))
         record = AutopilotPlan(replica.clock.wall_ms(), plan.slots, plan.bytes, routes, reason)

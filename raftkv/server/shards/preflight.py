@@ -10,12 +10,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import TABLE, Context
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.fast import ColdValue
 from raftkv.hooks.table import HookTable
 from raftkv.server.shards.messages import MEMORY, PREPARE, Method, PlannedTransfer, Q, R
-from raftkv.server.shards.replica import Memory, Replica
+from raftkv.server.shards.replica import KeptHistory, Memory, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.sizes import KEYS_PER_STEP, used_databases
 from raftkv.store.keyspace import Keyspace
@@ -26,6 +27,8 @@ from raftkv.store.value_types.timeseries import TIME_SERIES
 _CALL: Final = re.compile(rb"call\b")
 _COLD_READ_WORK: Final = 128
 """Reading a cold series counts as looking at this many keys."""
+_HISTORY_LOSS_MS: Final = 60_000
+"""A rule starts at slightly different times on each shard, which is not worth a warning."""
 
 
 async def lack_of_room(rpc: Rpc, plan: Sequence[PlannedTransfer], new: dict[int, TunnelTarget]) -> list[str]:
@@ -49,10 +52,7 @@ async def overfilled(
     replica: Replica, rpc: Rpc, plan: Sequence[PlannedTransfer], new: dict[int, TunnelTarget]
 ) -> list[str]:
     """Find the shards that would accept the keys, but then evict others or have no room for their index entries."""
-    numbers = {number for item in plan if item.keys for number in (item.source, item.target)}
-    memories = {0: memory_of(replica)} | {
-        number: await ask_memory(rpc, new, number) for number in sorted(numbers - {0})
-    }
+    memories = await _memories(replica, rpc, [item for item in plan if item.keys], new)
 
     def overhead(item: PlannedTransfer) -> int:
         return item.keys and item.keys * (ACCOUNTING_BYTES + memories[item.source].index_bytes_per_key)
@@ -72,13 +72,77 @@ async def overfilled(
     return found
 
 
+async def shortened_history(
+    replica: Replica,
+    rpc: Rpc,
+    plan: Sequence[PlannedTransfer],
+    new: dict[int, TunnelTarget],
+    *,
+    only_lost: bool = False,
+) -> list[str]:
+    """Find the shards whose own keys would lose past versions, because a rule has one horizon and one size for all keys.
+
+    With ``only_lost``, it reports only those that would lose all of them.
+    """
+    if not (plan and _history_of(replica)):
+        return []
+    memories, found = await _memories(replica, rpc, plan, new), []
+    rules = {(shard, rule.database, rule.prefix): rule for shard, item in memories.items() for rule in item.history}
+    for (target, database, prefix), own in rules.items():
+        if own.oldest_ms is None or not own.size:
+            continue
+        oldest_ms, size = max(own.oldest_ms, replica.clock.wall_ms() - own.age_ms), own.size
+        causes = []
+        for item in plan:
+            if item.target != target or (theirs := rules.get((item.source, database, prefix))) is None:
+                continue
+            size += theirs.size * item.keys // max(memories[item.source].keys, 1)
+            if theirs.oldest_ms is None:
+                causes.append(
+                    f"shard {item.source} is not recording it; wait for that, or raise BYTES if it has overflowed"
+                )
+            elif not only_lost and (lost_ms := theirs.oldest_ms - oldest_ms) > _HISTORY_LOSS_MS:
+                causes.append(f"that of shard {item.source} begins {lost_ms // 1000} s later; raise BYTES and wait")
+        if not only_lost and size > max(own.max_bytes, own.size):
+            causes.append("the arriving versions would exceed its BYTES; raise that with HISTORY.KEEP")
+        if causes:
+            found.append(
+                f"shard {target} would lose history of its own keys with the prefix '{printable_arg(prefix)}' in "
+                f"database {database}, because {causes[0]}"
+            )
+    return found
+
+
+async def _memories(
+    replica: Replica, rpc: Rpc, plan: Sequence[PlannedTransfer], new: dict[int, TunnelTarget]
+) -> dict[int, Memory]:
+    others = {number for item in plan for number in (item.source, item.target)} - {0}
+    return {0: memory_of(replica)} | {number: await ask_memory(rpc, new, number) for number in sorted(others)}
+
+
+def _history_of(replica: Replica) -> tuple[KeptHistory, ...]:
+    keyspace = replica.machine.keyspace
+    watched = [number for number, database in enumerate(keyspace.databases) if database.key_filter is not None]
+    info: Callable[..., Any] = TABLE[b"HISTORY.INFO"].function
+    return tuple(
+        KeptHistory(
+            number, rule[b"prefix"], 1000 * rule[b"age"], rule[b"max_bytes"], rule[b"bytes"], rule[b"oldest_time"]
+        )
+        for number in watched
+        for rule in info(Context(keyspace, number, replica.machine.index), [])
+    )
+
+
 def memory_of(replica: Replica) -> Memory:
     """Return this node's memory with the size of its indexes, which is known even while accounting is off."""
     databases = used_databases(replica.machine.keyspace)
     keys = sum(database.size for database in databases)
     indexes = (index for item in databases for index in (item.collections, item.labels) if index is not None)
     return replace(
-        replica.memory(), keys=keys, index_bytes_per_key=sum(index.memory for index in indexes) // (keys or 1)
+        replica.memory(),
+        keys=keys,
+        index_bytes_per_key=sum(index.memory for index in indexes) // (keys or 1),
+        history=_history_of(replica),
     )
 
 

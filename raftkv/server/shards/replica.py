@@ -42,6 +42,17 @@ class MemberView(Struct, frozen=True, array_like=True):
     leader_priority: int = 0
 
 
+class KeptHistory(Struct, frozen=True):
+    """What a shard holds under one history rule. ``oldest_ms`` is None unless the rule is recording."""
+
+    database: int
+    prefix: bytes
+    age_ms: int
+    max_bytes: int
+    size: int
+    oldest_ms: int | None
+
+
 class Memory(Struct, frozen=True):
     """A node's accounted memory, which includes its indexes. ``limit`` is 0 if there is none."""
 
@@ -52,6 +63,7 @@ class Memory(Struct, frozen=True):
     index_bytes_per_key: int = 0
     spare: int = 0
     """The spare RAM of the shard's smallest member, or 0 if the node's release does not report it."""
+    history: tuple[KeptHistory, ...] = ()
 
     @property
     def room(self) -> float:

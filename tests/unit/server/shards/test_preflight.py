@@ -4,11 +4,13 @@ import pytest
 
 from raftkv.access.scripts import as_unrestricted
 from raftkv.errors import RaftKVError
+from raftkv.history.state import History
 from raftkv.server.shards import Memory, Remove
 from raftkv.versions import LATEST, V8
 from tests.unit.cold_values import spill
 from tests.unit.server.shards.harness import World
 from tests.unit.server.shards.test_control import fill
+from tests.unit.server.shards.twin_world import key_on
 
 
 def library(body, flags=""):
@@ -78,3 +80,27 @@ def test_a_new_shard_must_hold_its_keys_and_their_index_entries(limit, tiers, in
     world[0].run(*(["HSET", f"k{number}", "text", text] for number, text in enumerate(words)))
     world[1].memory = Memory(0, limit, tiers)
     assert ["shard 1 would need" in text for text in world.add(1, dry_run=True).warnings] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("age_s", "writes", "size", "expected"),
+    [
+        pytest.param(3600, 1, 1, None, id="the same horizon"),
+        pytest.param(3600, 30, 1, "shard 1 begins 10", id="a later horizon"),
+        pytest.param(10, 5, 1, None, id="versions that are too old anyway"),
+        pytest.param(3600, 1, 5000, "shard 1 is not recording", id="an overflow"),
+        pytest.param(3600, 1, 3000, "exceed its BYTES", id="too many versions"),
+    ],
+)
+def test_a_plan_warns_if_the_target_would_lose_history(age_s, writes, size, expected):
+    world = World(shards=2)
+    for group in world.groups:
+        History.keep(group.machine.keyspace, 0, b"key", 1000 * age_s, 4000)
+        group.run(["SET", key_on(world, group.index), 1])
+    for group in world.groups:
+        group.skew_ms = 100_000
+    for _ in range(writes):
+        world[1].run(["SET", key_on(world, 1), "x" * size])
+    world[0].run(["SET", key_on(world, 0), 2])
+    warnings = world.change(Remove(1, dry_run=True)).warnings
+    assert [expected in text and "shard 0 would lose" in text for text in warnings] == [True] * bool(expected), warnings
