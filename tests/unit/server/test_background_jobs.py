@@ -22,7 +22,7 @@ from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.dump import dump
 from raftkv.store.index_builds import all_indexes, finish_builds
 from raftkv.store.loader import load
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 from tests.unit.machine.test_growth import transaction
 from tests.unit.server.test_memory import Node, commands
 
@@ -64,6 +64,22 @@ def index_of(node):
 
 def code(reply):
     return getattr(reply, "code", None)
+
+
+@pytest.mark.parametrize("query", [COUNT, "FT.INFO i", "FT.DROPINDEX i DD"])
+def test_a_logged_command_does_not_stop_the_nodes_for_a_long_build(query, monkeypatch):
+    monkeypatch.setattr("raftkv.commands.index_builds.LOGGED_BUILD_KEYS_MAX", 10)
+    pair, old = Pair(maxmemory=64 * LIMIT), Pair(maxmemory=64 * LIMIT)
+    old.leader.version = old.follower.version = V10
+    for each in (pair, old):
+        each.run(*HASHES[:11], CREATE)
+    assert code(old.run(query)) is None
+    finish_builds(pair.follower.machine.keyspace[0])
+    assert "still being built" in pair.run("SET k v", query).message
+    assert (index_of(pair.leader).build.examined, pair.run("EXISTS k")) == (0, 0)
+    finish_builds(pair.leader.machine.keyspace[0])
+    pair.restart_follower()
+    assert code(pair.run(query)) is None
 
 
 @pytest.mark.parametrize("query", [COUNT, "FT.INFO i", "FT.DROPINDEX i DD"])
