@@ -37,7 +37,7 @@ def require_complete(ctx: Context, collection: Collection) -> None:
 @versioned
 def refuse_long_build(ctx: Context, collection: Collection) -> None:
     """Keep a logged command from stopping every node, to build an index that the leader has not logged as complete."""
-    if ctx.db.size <= LOGGED_BUILD_KEYS_MAX or ctx.is_decided:
+    if ctx.db.size <= LOGGED_BUILD_KEYS_MAX or ctx.is_decided or ctx.keyspace.local:
         return
     if (limits := ctx.keyspace.job_limits) is not None and limits.is_paused:
         raise LimitError(pause_reason(collection), code="OOM")
