@@ -18,7 +18,7 @@ from raftkv.errors import OutOfMemoryError
 from raftkv.history.lookup import covering_rule, find_history, refuse_log_index
 from raftkv.history.rule import DEFAULT_AGE_MS, DEFAULT_BYTES, Rule
 from raftkv.history.state import AGE_MS_MAX, BYTES_MAX, BYTES_MIN, History
-from raftkv.history.versions import Point, Version, moments_of
+from raftkv.history.versions import Point, Version, commit_times_of
 from raftkv.protocol.replies import OK, Reply
 from raftkv.versions import V9
 
@@ -139,7 +139,7 @@ def info(ctx: Context, _argv: Argv) -> Reply:
 def _describe_version(version: Version) -> Reply:
     return {
         b"index": version.index,
-        b"time": max(time_ms for _, time_ms in moments_of(version)),
+        b"time": max(time_ms for _, time_ms in commit_times_of(version)),
         b"cause": version.cause,
         b"type": version.type_name.encode(),
         b"bytes": len(version.packed),

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftkv.history.rule import Rule
-from raftkv.history.versions import Natural, PartVersion, Version, in_batches, shard_index, with_moments
+from raftkv.history.versions import Natural, PartVersion, Version, in_batches, shard_index, with_commit_times
 from raftkv.serialization import encode_msgpack
 from raftkv.store.placement import Placement
 from raftkv.store.value_types.registry import BY_NUMBER
@@ -43,7 +43,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Decoded).decode
 
 def decode_moved(record: bytes) -> MovedVersions:
     moved = _decode(record)
-    versions = [with_moments(version, version.moments) for version in moved.versions]
+    versions = [with_commit_times(version, version.commit_times) for version in moved.versions]
     return MovedVersions(moved.database, moved.prefix, moved.oldest_index, moved.oldest_ms, versions, moved.shift_ms)
 
 
@@ -70,7 +70,9 @@ def limit_to_present(records: list[MovedVersions], now_ms: int, newest_index: in
             moved.oldest_index, moved.oldest_ms = indexes[moved.oldest_index], now_ms
         for at, version in enumerate(moved.versions):
             if version.time_ms > now_ms:
-                moved.versions[at] = replace(with_moments(version, ()), index=indexes[version.index], time_ms=now_ms)
+                moved.versions[at] = replace(
+                    with_commit_times(version, ()), index=indexes[version.index], time_ms=now_ms
+                )
 
 
 def check_versions(record: bytes, slots: range, placement: Placement) -> None:

@@ -31,14 +31,14 @@ from raftkv.history.versions import (
     INDEXES_PER_MS,
     PACKED_BYTES_MAX,
     VERSION_BYTES,
-    Moment,
+    CommitTime,
     Natural,
     PartVersion,
     Point,
     Recorder,
     Version,
-    moments_of,
-    with_moments,
+    commit_times_of,
+    with_commit_times,
 )
 from raftkv.protocol.slots import SlotOf
 from raftkv.store.keyspace import Database
@@ -96,8 +96,8 @@ class Rule:
         """The versions after the horizon, oldest first."""
         self.changed: dict[bytes, bytes] = {}
         """The keys that the running entry has changed, each with its last cause. Empty between entries."""
-        self.decided: dict[bytes, tuple[Moment | None, ...]] = {}
-        """The moments of those that a part has changed. None stands for that of the entry."""
+        self.decided: dict[bytes, tuple[CommitTime | None, ...]] = {}
+        """The commit times of those that a part has changed. None stands for that of the entry."""
         self._spreads = Counter[int]()
         """The number of part versions by the bit length of their spread."""
         self._added_bytes = 0
@@ -163,7 +163,7 @@ class Rule:
         count, end = (bisect_right(versions, at, key=position) for at in (point.at - spread, point.at + spread))
         has_later = False
         for version in islice(versions, count, end):
-            earlier = [moment[point.by_time] <= point.at for moment in moments_of(version)]
+            earlier = [commit_time[point.by_time] <= point.at for commit_time in commit_times_of(version)]
             has_later |= not all(earlier)
             if has_later and any(earlier):
                 raise _too_old(
@@ -197,7 +197,7 @@ class Rule:
         for version in reversed(self._log):
             if position(version) + spread <= point.at:
                 return
-            if spread and all(moment[point.by_time] <= point.at for moment in moments_of(version)):
+            if spread and all(commit_time[point.by_time] <= point.at for commit_time in commit_times_of(version)):
                 continue
             if version.key.startswith(prefix) and version.key not in seen:
                 seen.add(version.key)
@@ -243,8 +243,10 @@ class Rule:
                 continue  # the key existed only within this entry
             if version.content == DEFERRED:
                 self._slots_left = SLOTS
-            if decided and (moments := decided.get(key)):
-                version = with_moments(version, tuple(item or (version.index, version.time_ms) for item in moments))
+            if decided and (commit_times := decided.get(key)):
+                version = with_commit_times(
+                    version, tuple(item or (version.index, version.time_ms) for item in commit_times)
+                )
             self._record(version)
 
     def scan(self, database: Database, recorder: Recorder) -> None:

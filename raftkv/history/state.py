@@ -24,13 +24,13 @@ from raftkv.history.moves import MovedVersions, check_versions, decode_moved, li
 from raftkv.history.rule import Rule, RuleHeader
 from raftkv.history.versions import (
     SHARD_INDEX_MIN,
-    Moment,
+    CommitTime,
     Natural,
     PartVersion,
     Recorder,
     in_batches,
     shard_index,
-    with_moments,
+    with_commit_times,
 )
 from raftkv.serialization import encode_msgpack
 from raftkv.store.expiring_hash import ExpiringHash
@@ -75,8 +75,8 @@ class History(Extension):
         """The lower-case form of each cause, so that versions share one object."""
         self._entry_index = 0
         """The index that the versions of the ending entry get."""
-        self.decided: Moment | None = None
-        """While the part of a transaction commits, the moment of its decision."""
+        self.decided: CommitTime | None = None
+        """While the part of a transaction commits, the commit time of its decision."""
 
     # ------------------------------------------------------------ rules
     def rules(self, database: int) -> list[Rule]:
@@ -156,10 +156,10 @@ class History(Extension):
                 self.keyspace.on_rollback(rule.changed.__setitem__, key, before)
             rule.changed[key] = self._causes.setdefault(cause, cause)
             if self.decided is not None or rule.decided.get(key):
-                moments = rule.decided.get(key) or (() if before is None else (None,))
-                if self.decided not in moments:
+                commit_times = rule.decided.get(key) or (() if before is None else (None,))
+                if self.decided not in commit_times:
                     self.keyspace.on_rollback(rule.decided.__setitem__, key, rule.decided.get(key, ()))
-                    rule.decided[key] = (*moments, self.decided)
+                    rule.decided[key] = (*commit_times, self.decided)
 
     def end_entry(self, index: int, /) -> None:
         limits, now_ms = self.keyspace.job_limits, self.keyspace.now_ms
@@ -206,7 +206,7 @@ class History(Extension):
         return max([rule.newest_index for _, rule in self._all], default=0)
 
     @property
-    def moment(self) -> Moment:
+    def commit_time(self) -> CommitTime:
         """That of the running entry, on a shard."""
         return shard_index(self.keyspace.now_ms, self.newest_index), self.keyspace.now_ms
 
@@ -320,7 +320,7 @@ class History(Extension):
         if rule is None:
             raise ValueError("versions belong to no history rule")
         for version in versions:
-            rule.load(with_moments(version, version.moments))
+            rule.load(with_commit_times(version, version.commit_times))
 
     def release(self) -> None:
         for _, rule in self._all:

@@ -4,7 +4,7 @@ A slot's versions move with it, and shards have separate logs. So on a shard, th
 logical clock (:func:`shard_index`), which orders the versions of all shards and never equals a log index.
 
 The shards commit their parts of a transaction one after another. So that no point shows only some of them, each part counts
-from the *moment* of the decision (:class:`PartVersion`).
+from the *commit time* of the decision (:class:`PartVersion`).
 
 The numbers here decide what is recorded and trimmed, so changing one takes a new cluster version.
 """
@@ -36,7 +36,7 @@ SHARD_INDEX_MIN: Final = 10**12
 INDEXES_PER_MS: Final = 1000
 
 _FIELDS_BYTES: Final = 40
-_MOMENT_BYTES: Final = 150
+_COMMIT_TIME_BYTES: Final = 150
 _MEMORY_BYTES_MAX: Final = 16 * PACKED_BYTES_MAX
 """A value that takes more memory than this is a gap, without being packed to find out."""
 _KEY_WORK: Final = 20
@@ -50,7 +50,7 @@ DEFERRED: Final = 3
 """A gap because the entry changed too much to record. A later entry records the key's value."""
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-Moment: TypeAlias = tuple[Natural, Natural]
+CommitTime: TypeAlias = tuple[Natural, Natural]
 """The index and the time of an entry's versions."""
 
 
@@ -115,28 +115,30 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class PartVersion(Version, frozen=True, gc=False):
     """A version that the part of a transaction has written after another shard had decided it."""
 
-    moments: tuple[Moment, ...] = ()
+    commit_times: tuple[CommitTime, ...] = ()
     """That of the decision, and those of any other writes of the key in the same entry."""
 
     @property
     def size(self) -> int:
-        return VERSION_BYTES + len(self.key) + len(self.packed) + _MOMENT_BYTES * len(self.moments)
+        return VERSION_BYTES + len(self.key) + len(self.packed) + _COMMIT_TIME_BYTES * len(self.commit_times)
 
     @property
     def spread(self) -> int:
-        """The greatest distance of its moments from its own entry, in indexes."""
-        return max(max(abs(at - self.index), abs(ms - self.time_ms) * INDEXES_PER_MS) for at, ms in self.moments)
+        """The greatest distance of its commit times from its own entry, in indexes."""
+        return max(max(abs(at - self.index), abs(ms - self.time_ms) * INDEXES_PER_MS) for at, ms in self.commit_times)
 
 
-def with_moments(version: Version, moments: tuple[Moment, ...]) -> Version:
-    """Return a copy with other moments. Without any, it has the stored form of cluster version 10."""
+def with_commit_times(version: Version, commit_times: tuple[CommitTime, ...]) -> Version:
+    """Return a copy with other commit times. Without any, it has the stored form of cluster version 10."""
     fields = msgspec.structs.astuple(version)[: len(Version.__struct_fields__)]
-    return msgspec.structs.replace(PartVersion(*fields), moments=moments) if moments else Version(*fields)
+    return (
+        msgspec.structs.replace(PartVersion(*fields), commit_times=commit_times) if commit_times else Version(*fields)
+    )
 
 
-def moments_of(version: Version) -> tuple[Moment, ...]:
+def commit_times_of(version: Version) -> tuple[CommitTime, ...]:
     """Return when the writes that a version holds took effect."""
-    return version.moments if isinstance(version, PartVersion) else ((version.index, version.time_ms),)
+    return version.commit_times if isinstance(version, PartVersion) else ((version.index, version.time_ms),)
 
 
 def shard_index(time_ms: int, previous: int) -> int:

@@ -596,7 +596,7 @@ def delegated_entry() -> bytes:
 
 
 def _outcome_text(outcome: object) -> str:
-    return repr(outcome).replace(", moment=None", "")
+    return repr(outcome).replace(", commit_time=None", "")
 
 
 def read_packed_entry(path: Path) -> Any:
@@ -722,7 +722,7 @@ def history_machine() -> StateMachine:
     return machine
 
 
-def machine_with_moments() -> StateMachine:
+def machine_with_commit_times() -> StateMachine:
     """Return a shard with history, which has committed a part and decided another transaction."""
     machine, part = history_machine(), two_phase.Part(0, [[b"SET", b"user:1", b"part"]])
     first, second = (marked(two_phase.TransactionId(b"origin11", number, STAMP_MS)) for number in (1, 2))
@@ -1418,7 +1418,10 @@ def current() -> Iterator[tuple[str, Any]]:
     )
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     yield "snapshot-1-state-6-cluster-11", lambda path: write_machine_snapshot(path, machine_with_lineage())
-    yield "snapshot-1-state-6-cluster-11-moments", lambda path: write_machine_snapshot(path, machine_with_moments())
+    yield (
+        "snapshot-1-state-6-cluster-11-commit-times",
+        lambda path: write_machine_snapshot(path, machine_with_commit_times()),
+    )
     yield "snapshot-1-state-6-cluster-11-pieces", write_snapshot_in_pieces
     if FORM == "c":  # Python only reads the compact form
         yield "snapshot-1-state-6-cluster-11-blocks", write_snapshot_with_stored_blocks

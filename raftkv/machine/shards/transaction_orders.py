@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from raftkv.commands.effects import Cause
 from raftkv.errors import CommandError
 from raftkv.fast import split_replies
-from raftkv.history.versions import Moment
+from raftkv.history.versions import CommitTime
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
 from raftkv.machine.blocked_clients import DECIDES
 from raftkv.machine.components import control_group
@@ -111,7 +111,7 @@ class Decision(Struct, frozen=True, array_like=True, repr_omit_defaults=True):
     """Those of the decider's part."""
     delegations: tuple[Delegation, ...] = ()
     """They need cluster version 11."""
-    moment: Moment | None = None
+    commit_time: CommitTime | None = None
     """From when history shows all parts. It is None without history, or unless all shards have cluster version 11."""
 
     def delegated_replies(self, reply: bytes) -> dict[TransactionId, bytes]:
@@ -173,7 +173,7 @@ class Commit(_Order, frozen=True, repr_omit_defaults=True):
     """Runs a prepared part, and releases its locks."""
 
     id: TransactionId
-    moment: Moment | None = None
+    commit_time: CommitTime | None = None
     """That of the :class:`Decision`."""
 
 
@@ -226,7 +226,7 @@ class Outcome(Struct, frozen=True, array_like=True):
     =========  ==========================================================================================
     prepared   The locks are held since ``time_ms``. An open round has its ``index``, and any packed ``replies``.
     committed  The part has run, with ``replies``. They are None once they have been dropped.
-               ``moment`` is that of an unconfirmed decision.
+               ``commit_time`` is that of an unconfirmed decision.
     aborted    This attempt will never commit.
     forgotten  The attempt is too old or finished, so its outcome is unknown here. ``time_ms`` is the shard's.
     repeated   Another attempt at the same request has committed: that of ``decision``, or else with the
@@ -248,16 +248,16 @@ class Outcome(Struct, frozen=True, array_like=True):
     slot: Slot = 0
     shard: ShardNumber = 0
     decision: Decision | None = None
-    moment: Moment | None = None
+    commit_time: CommitTime | None = None
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
 
 
 def as_stored(item: TransactionOrder | Decision | Outcome) -> object:
-    """Leave out an empty moment and list of delegations, which gives the format of cluster version 10."""
+    """Leave out an empty commit time and list of delegations, which gives the format of cluster version 10."""
     fields = msgspec.structs.astuple(item)
-    while item.__struct_fields__[len(fields) - 1] in {"moment", "delegations"} and not fields[-1]:
+    while item.__struct_fields__[len(fields) - 1] in {"commit_time", "delegations"} and not fields[-1]:
         fields = fields[:-1]
     return (type(item).__name__, *fields) if isinstance(item, _Order) else fields
 

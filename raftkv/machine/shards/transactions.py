@@ -32,7 +32,7 @@ from raftkv.commands.traits import Growth
 from raftkv.commands.unlocked_reads import pack_reply
 from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
 from raftkv.history.state import History
-from raftkv.history.versions import Moment
+from raftkv.history.versions import CommitTime
 from raftkv.hooks.table import HookTable, hooks_checksum
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.batch import SessionRequest
@@ -238,7 +238,7 @@ class TransactionState:
             case orders.Decide():
                 outcome = self._decide(context, order, allowance)
             case orders.Commit():
-                with _decided_at(context.keyspace, order.moment):
+                with _decided_at(context.keyspace, order.commit_time):
                     outcome = self._commit(context, order.id)
             case orders.Abort():
                 outcome = self._abort(context, order.id)
@@ -256,7 +256,9 @@ class TransactionState:
 
     def _ending_of(self, context: Context, transaction: TransactionId) -> Outcome | None:
         if (decision := self.decisions.get(transaction)) is not None:
-            return Outcome("committed", decision.replies, context.now_ms, decision.index, moment=decision.moment)
+            return Outcome(
+                "committed", decision.replies, context.now_ms, decision.index, commit_time=decision.commit_time
+            )
         if (decision := self._by_request.get(transaction)) is not None:
             return Outcome("repeated", index=decision.index, decision=decision)
         return None if transaction in self.prepared else self.outcomes.find(transaction, context.now_ms)
@@ -341,14 +343,16 @@ class TransactionState:
             self.decided[shard] += 1
             _add_to_sum(context, self.decided_sums, shard, order.id)
         history = History.find(context.keyspace) if order.others and is_marked(order.id) else None
-        moment = None if history is None else history.moment
+        commit_time = None if history is None else history.commit_time
         if order.others or order.session or once or order.delegations:
             slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
             request = order.layout, order.session, once
             self._keep(
-                Decision(order.id, order.others, *request, slots, context.index, replies, order.delegations, moment)
+                Decision(
+                    order.id, order.others, *request, slots, context.index, replies, order.delegations, commit_time
+                )
             )
-        return Outcome("committed", replies, context.now_ms, context.index, moment=moment)
+        return Outcome("committed", replies, context.now_ms, context.index, commit_time=commit_time)
 
     def _are_open(self, context: Context, delegations: Sequence[orders.Delegation]) -> bool:
         """Return False if one has ended, because its node may then have run the commands by itself."""
@@ -837,10 +841,10 @@ def _random_values(context: Context, transaction: TransactionId) -> AbstractCont
 
 
 @contextmanager
-def _decided_at(keyspace: Keyspace, moment: Moment | None) -> Iterator[None]:
-    """Let history show the changes of the block from the ``moment`` of their decision."""
+def _decided_at(keyspace: Keyspace, commit_time: CommitTime | None) -> Iterator[None]:
+    """Let history show the changes of the block from the ``commit_time`` of their decision."""
     if (history := History.find(keyspace)) is not None:
-        history.decided = moment
+        history.decided = commit_time
     try:
         yield
     finally:

@@ -66,7 +66,7 @@ class Completion:
 
     async def commit(self, decider: int, decision: Decision, deadline: float, call_s: float = CALL_S) -> bytes:
         """Commit the other parts, and return the client's reply. Raises UnknownOutcomeError."""
-        order, others = orders.Commit(decision.id, decision.moment), decision.others
+        order, others = orders.Commit(decision.id, decision.commit_time), decision.others
         found: list[Outcome | RaftKVError]
         try:
             if len(others) == 1:  # this only saves time

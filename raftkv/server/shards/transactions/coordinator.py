@@ -630,7 +630,7 @@ class TransactionCoordinator:
             if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
                 attempt.keeps_outcomes = False
                 raise RetryError(BUSY)
-            found = outcome.index, outcome.replies or [], delegations, outcome.moment
+            found = outcome.index, outcome.replies or [], delegations, outcome.commit_time
             decision = Decision(attempt.id, others, layout, session, once, (), *found)
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
         attempt.locked, attempt.keeps_outcomes = locked, False
@@ -651,7 +651,7 @@ class TransactionCoordinator:
                 lock = orders.deciding_lock(order, reply, despite_oom=attempt.is_despite_oom)
                 await Operation(partial(pop.hand_over, lock))
                 if (outcome := await self._resolve(attempt)).state == "committed":
-                    found = outcome.index, outcome.replies or [], (), outcome.moment
+                    found = outcome.index, outcome.replies or [], (), outcome.commit_time
                     await self._finish(attempt, Decision(attempt.id, order.others, _NO_LAYOUT, None, None, (), *found))
                 else:
                     attempt.locked = locked

@@ -98,7 +98,9 @@ class Recovery:
     async def _resolve(self, transaction: TransactionId, decider: int) -> None:
         outcome = await self._completion.insist(decider, orders.Resolve(transaction), 0)
         order = (
-            orders.Commit(transaction, outcome.moment) if outcome.state == "committed" else orders.Abort(transaction)
+            orders.Commit(transaction, outcome.commit_time)
+            if outcome.state == "committed"
+            else orders.Abort(transaction)
         )
         await self._replica.commit_group(orders.transaction_group(order))
         self.resolved += 1
