@@ -33,7 +33,10 @@ class Retention:
 
     def prune(self, log: str, storage: Storage, index: float = inf, time_ms: float = inf) -> None:
         """Delete what no restore to a retained time needs, nor one to entry ``index``, of ``time_ms``, or later."""
-        oldest_ms = min([self._horizon_ms, *(span.start for span in self._protected())])
+        eventual = EventualArchive(log, storage)
+        # While a member is down, no later time has all writes to eventual databases.
+        complete_ms = max((copy.progress.complete_ms for copy in eventual.copies), default=0) or inf
+        oldest_ms = min([self._horizon_ms, complete_ms, *(span.start for span in self._protected())])
         runs = shared_runs(log, storage.names(log))
         starts = [
             (run, base)
@@ -44,4 +47,4 @@ class Retention:
         with suppress(FileNotFoundError):  # someone else is pruning
             if starts:
                 delete_before(runs, *starts[-1], storage)
-            EventualArchive(log, storage).prune(min(oldest_ms, time_ms))
+            eventual.prune(min(oldest_ms, time_ms))

@@ -4,7 +4,7 @@ A backup counts once its record is written, which happens after it has been read
 deleted, and each record before its files. So whenever this is interrupted, every record has its backup.
 
 An incomplete backup, which lacks writes to eventual databases, is stored for the sake of the other data. It is no
-success, is repeated early, and never displaces a complete one.
+success, is repeated early, and displaces neither a complete one nor the archive after that.
 
 A former leader may still be at work. Attempts are therefore numbered. One that finds a later attempt gives up, and the
 files of the newest attempt are left alone until a later one has its record.
@@ -168,12 +168,10 @@ class Schedule:
         # Incomplete backups are repeated often, so one stays only if it is the last backup of its interval.
         last = {record.started_ms // (1000 * request.interval_s): record for record in records}
         records = [record for record in records if not record.omissions or record in last.values()]
-        whole = [*filter(self._has_files, records)]
-        kept = retention.kept([record for record in whole if not record.omissions], request.keep, own)
+        complete = [record for record in records if not record.omissions and self._has_files(record)]
+        kept = retention.kept(complete, request.keep, own)
         # A backup that is incomplete or has lost files displaces no complete one, but the rest of it may be of use.
         spared = {record.name for record in (*kept, *retention.kept(records, request.keep, own))}
-        if new.omissions:  # or the archive would grow for as long as a member is down
-            kept = retention.kept([record for record in whole if record.omissions], request.keep, own)
         for name, number in sorted(self._attempts().items()):
             if number < new.number and name not in spared:
                 self._delete(name)

@@ -12,6 +12,7 @@ from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Member, No
 from persistence.storage import Storage
 from raftkv.backups.channel import DeletedError
 from raftkv.backups.eventual import copy_eventual
+from raftkv.backups.retention import Retention
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 from raftkv.eventual.disk_format import TimeLimit
@@ -19,6 +20,7 @@ from raftkv.eventual.operations import decode_operation
 from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import ms_of
+from raftkv.machine.lineage import Lineage
 from raftkv.offline.eventual import TERM
 from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.eventual_restore import restored_store, store_at
@@ -206,6 +208,19 @@ def test_the_last_restorable_time_precedes_a_lost_file(monkeypatch):
     before_ms = world.last_restorable_ms
     world.disk.unlink(world.archive.copies[-1].files.runs[-1].entries[-1].path)
     assert [world.outcome(before_ms), world.outcome(world.last_restorable_ms)] == ["refused", "exact"]
+
+
+def test_retention_by_age_keeps_the_last_time_that_has_every_members_writes(monkeypatch):
+    world = World(0, monkeypatch).run(faults=False)
+    world.isolate(max({*world.cluster.names} - {world.writer}), None)
+    for number in range(4):
+        world.cluster.step(1)
+        world.write(world.cluster.members[world.writer])
+        world.save(snapshot=number == 0)
+        world.copy()
+    last_ms = world.last_restorable_ms
+    Retention(Lineage(), 1, world.cluster.wall.ms).prune("archive", world.storage)
+    assert [world.outcome(world.times[0]), world.outcome(last_ms)] == ["refused", "exact"]
 
 
 def test_the_writer_notices_lost_files(monkeypatch):

@@ -170,15 +170,15 @@ def test_an_incomplete_backup_is_no_success_and_is_repeated_early(tmp_path):
     assert (result.warning, result.due_in_s, stored.successes[-1], stored.backups()) == ("", 20, at(36), [2, 36])
 
 
-def test_incomplete_backups_displace_no_complete_one_and_do_not_fill_the_storage(tmp_path):
+def test_incomplete_backups_displace_neither_a_complete_one_nor_the_archive_after_it(tmp_path):
     stored = Stored(tmp_path)
     for index in range(5, 40, 5):
         stored.archive(index, base=True)
         stored.back_up(index, interval_s=5, missing="n3" if index > 10 else "")
     assert stored.backups() == [5, 10, 30, 35]
-    assert len([*Path(stored.log).glob("*.backup")]) == 2
-    assert [restore(tmp_path, index)[1] for index in (10, 32)] == [10, 32]
+    assert [restore(tmp_path, index)[1] for index in range(5, 36)] == [*range(5, 36)]
     assert not Inventory(str(tmp_path), Storage()).verify()
     for index, kept in ((40, [10, 35, 40]), (45, [40, 45])):
         stored.back_up(index, interval_s=5)
         assert stored.backups() == kept
+    assert len([*Path(stored.log).glob("*.backup")]) == 1
