@@ -187,6 +187,8 @@ class BackUp(_Message, frozen=True):
     keep_s: int = 0
     applied: int = 0
     """The leader's last applied entry."""
+    can_complete: bool = True
+    """False while the eventual databases are known to lack a member's writes or a quarantined key."""
 
 
 # ------------------------------------------------------------------ questions and results

@@ -4,7 +4,7 @@ A backup counts once its record is written, which happens after it has been read
 deleted, and each record before its files. So whenever this is interrupted, every record has its backup.
 
 An incomplete backup, which lacks writes to eventual databases, is stored for the sake of the other data. It is no
-success, is repeated early, and displaces neither a complete one nor the archive after that.
+success, and displaces neither a complete one nor the archive after that. It is repeated as soon as its cause has gone.
 
 A former leader may still be at work. Attempts are therefore numbered. One that finds a later attempt gives up, and the
 files of the newest attempt are left alone until a later one has its record.
@@ -52,7 +52,7 @@ Save = Callable[[str], Mapping[int, BackupInfo]]
 """Writes a verified backup to a path, and describes the file of each shard."""
 _OPTIONS: Final = take.Options(read_back=True)
 REPEAT_S_MAX: Final = 3600
-"""The limit of the pause after an incomplete backup, which doubles each time."""
+"""The limit of the pause between backups that are incomplete without a known cause. It doubles each time."""
 
 
 class Schedule:
@@ -94,7 +94,7 @@ class Schedule:
     def _interval_ms(self, newest: Record, complete: Record | None) -> int:
         """Return the time from the start of the newest backup to the next. ``complete`` is the last complete one."""
         interval_ms = 1000 * self._request.interval_s
-        if not newest.omissions:
+        if not newest.omissions or not self._request.can_complete:
             return interval_ms
         attempts = newest.number - (complete.number if complete else 0)
         return min(interval_ms, newest.finished_ms - newest.started_ms + 1000 * min(1 << attempts, REPEAT_S_MAX))
@@ -165,7 +165,7 @@ class Schedule:
         request, own = self._request, self._timeline.group.name
         retention = Retention(self._timeline.lineage, request.keep_s, self._wall_ms())
         records = [record for record in records if record.number <= new.number]
-        # Incomplete backups are repeated often, so one stays only if it is the last backup of its interval.
+        # Incomplete backups may be repeated early, so one stays only if it is the last backup of its interval.
         last = {record.started_ms // (1000 * request.interval_s): record for record in records}
         records = [record for record in records if not record.omissions or record in last.values()]
         complete = [record for record in records if not record.omissions and self._has_files(record)]

@@ -477,6 +477,15 @@ class EventualDatabases:
         """Whether there are eventual databases, and the release of every member can read a backup with them."""
         return bool(self.store.views) and self._machine.cluster_version in EVENTUAL_CHUNKS
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether this node keeps up with every member, and has no quarantined key."""
+        members = self.replicator.retention.members
+        return not self.store.withheld and all(
+            peer.up and peer.clock_ms and members[name].stage == "present"
+            for name, peer in self.replicator.peers.items()
+        )
+
     def _raise_format(self) -> None:
         version = self._machine.cluster_version
         if version in EVENTUAL_CHUNKED_SNAPSHOTS:

@@ -59,12 +59,15 @@ class ScheduledBackups:
             task.cancel()
         self._due, self._retry_s = 0.0, RETRY_S
         self.has_claimed = False
+        self._awaits_completeness = False
+        """Whether the newest backup is incomplete, and another would have been too."""
 
-    def step(self, destination: Destination, now: float) -> None:
-        if not self._slot.is_free or now < self._due:
+    def step(self, destination: Destination, now: float, *, can_complete: bool) -> None:
+        """``can_complete`` says whether a backup that began now would have all eventual writes, as far as is known."""
+        if not self._slot.is_free or (now < self._due and not (self._awaits_completeness and can_complete)):
             return
         settings, shards, applied = self._node.settings, self._node.shards, self._raft.replica.core.applied
-        done = partial(self._done, destination)
+        done = partial(self._done, destination, can_complete=can_complete)
         if destination.group.shard:
             self._slot.start(Register(destination, applied), done)
             return
@@ -81,6 +84,7 @@ class ScheduledBackups:
             archive,
             settings.backup_keep_s,
             applied,
+            can_complete,
         )
         self._slot.start(request, done, partial(self._connect, targets), self._succeeded)
 
@@ -104,8 +108,9 @@ class ScheduledBackups:
                 self.state.error = "the newest backup is no longer in the storage"
             self.state.last_success_ms, self.state.is_known, self.has_claimed = finished_ms, True, True
 
-    def _done(self, destination: Destination, result: Result) -> None:
+    def _done(self, destination: Destination, result: Result, *, can_complete: bool) -> None:
         log, now, error = self._node.log, self._node.clock.monotonic(), result.error
+        self._awaits_completeness = bool(result.warning) and not can_complete
         if result.fork is not None:
             error = self._on_fork(destination, ForkError(error, result.fork)).message
         if error:

@@ -66,6 +66,8 @@ class _Status(Struct, frozen=True):
     """Whether the leader has found no other history in its directories, or writes to none."""
     losses: int = 0
     eventual: EventualProgress | None = None
+    can_complete: bool = True
+    """Whether a backup of the leader would have every member's writes to eventual databases."""
 
 
 _STATUS: Final[Method[None, _Status]] = Method("offsite status", None, _Status, leader_only=True)
@@ -267,12 +269,12 @@ class OffsiteCopies(Component):
             if self.state is not None and archiver.state.error:
                 self.state.error = archiver.state.error
             return  # a fork from files without a claim shows only in the archive
-        backup_to = self._destination(settings.backup_to)
-        if backups is not None and backup_to is not None:
-            backups.step(backup_to, now)
-        archive = archiver.destination if archiver and archiver.is_continuing and archiver.state.index else None
         numbers = [] if role.group.shard else sorted(further_shards(self._node))
         groups = [self._status(), *(self._shard_status(number) for number in numbers)]
+        backup_to = self._destination(settings.backup_to)
+        if backups is not None and backup_to is not None:
+            backups.step(backup_to, now, can_complete=all(status.can_complete for status in groups))
+        archive = archiver.destination if archiver and archiver.is_continuing and archiver.state.index else None
         reached_ms = min(status.reached_ms for status in groups)
         if backups is None or not backups.has_claimed:
             backup_to = None
@@ -345,6 +347,7 @@ class OffsiteCopies(Component):
             not self._prefixes or (checked is not None and not checked.error),
             self._losses,
             None if state is None else state.eventual,
+            self._node.eventual is None or self._node.eventual.is_complete,
         )
 
     def _serve_status(self, _request: None, done: Done) -> None:

@@ -1,6 +1,8 @@
 """A backup that lacks writes to eventual databases is stored, but counts as good nowhere."""
 
 import json
+import shutil
+import time
 
 from chaos.cluster import wait_until
 from tests.integration.backups.helpers import info, run
@@ -31,6 +33,24 @@ def test_the_schedule_reports_an_error_while_a_member_is_down(make_cluster, tmp_
     wait_served(cluster)
     wait_until(lambda: int(info(cluster, 0)["backup_last_success_time"]) > success_s, "a complete backup", 60)
     wait_until(lambda: not info(cluster, 0)["backup_error"], "no error", 60)
+
+
+def test_the_schedule_repeats_a_backup_when_the_member_returns_and_not_before(make_cluster, tmp_path):
+    prefix = tmp_path / "prefix"
+    cluster = make_cluster(backup_to=prefix, eventual=1)
+    wait_served(cluster)
+    wait_until(lambda: int(info(cluster, cluster.leader())["backup_last_success_time"]), "a backup", 60)
+    cluster.kill(*cluster.running)
+    shutil.rmtree(*prefix.glob("*/backups"))
+    for node in (0, 1):
+        cluster.start(node)
+    wait_until(lambda: "writes of n3" in info(cluster, cluster.leader())["backup_error"], "the error", 60)
+    time.sleep(5)  # in which a blind schedule would try again
+    cluster.start(2)
+    wait_until(lambda: not info(cluster, cluster.leader())["backup_error"], "a complete backup", 60)
+    assert [(item["name"][:8], item["complete"]) for item in json.loads(run("backup", "ls", prefix, "--json"))] == [
+        ("00000002", True)
+    ]
 
 
 def test_one_shard_makes_a_sharded_backup_incomplete(make_sharded, tmp_path):

@@ -72,7 +72,7 @@ class Stored:
         if base:
             writer.add_base(*self.origin(last), StateSummary())
 
-    def back_up(self, index, keep=2, interval_s=1, during=lambda: None, missing=""):
+    def back_up(self, index, keep=2, interval_s=1, during=lambda: None, missing="", *, can_complete=True):
         """Run the schedule at the time of entry ``index``, while the members ``missing`` are down."""
 
         def save(path):
@@ -80,7 +80,8 @@ class Stored:
             during()
             return {0: replace(info, origin=replace(info.origin, eventual=EventualPart("1", 0, 0, missing)))}
 
-        request = BackUp(self.destination, interval_s, keep, {0: self.group.name}, self.prefix.encode(), applied=10**6)
+        groups, prefix = {0: self.group.name}, self.prefix.encode()
+        request = BackUp(self.destination, interval_s, keep, groups, prefix, applied=10**6, can_complete=can_complete)
         timeline = Timeline(self.destination, self.storage, "backups")
         return Schedule(request, timeline, lambda: at(index)).run(save, self.successes.append)
 

@@ -170,6 +170,13 @@ def test_an_incomplete_backup_is_no_success_and_is_repeated_early(tmp_path):
     assert (result.warning, result.due_in_s, stored.successes[-1], stored.backups()) == ("", 20, at(36), [2, 36])
 
 
+def test_an_incomplete_backup_is_repeated_early_only_once_its_cause_has_gone(tmp_path):
+    stored = Stored(tmp_path)
+    results = [stored.back_up(index, interval_s=20, missing="n3", can_complete=False) for index in (2, 12, 22, 32)]
+    assert [(bool(item.taken), item.due_in_s) for item in results] == [(True, 20), (False, 10)] * 2
+    assert stored.back_up(33, interval_s=20).taken
+
+
 def test_incomplete_backups_displace_neither_a_complete_one_nor_the_archive_after_it(tmp_path):
     stored = Stored(tmp_path)
     for index in range(5, 40, 5):
