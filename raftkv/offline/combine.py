@@ -7,12 +7,16 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
+from msgspec import UnsetType
+from msgspec.structs import replace
+
 from persistence.files import Files, join
-from persistence.storage import is_directory, relative, resolve
+from persistence.storage import Storage, is_directory, relative, resolve
 from raftkv.errors import RaftKVError
 from raftkv.offline import backup
 from raftkv.offline.backup import format_timestamp, translate_errors
 from raftkv.offline.cuts import Trace, latest_consistent
+from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.manifest import (
     MANIFEST,
     Candidate,
@@ -101,18 +105,41 @@ def _fit(candidates: Sequence[Candidate]) -> bool:
     return not (lost or inconsistencies(candidates) or any(part.older for part in manifest.shards))
 
 
-def verify_sources(folder: str, manifest: Manifest, files: Files) -> list[str]:
-    """Read all sources of the manifest in ``folder``, and check that it was made from them. Raises RaftKVError.
+def with_eventual_time(manifest: Manifest, sources: Sequence[str], storage: Storage) -> Manifest:
+    """Add the time that the sources ask for. An entry cannot stand for it, because eventual writes make none."""
+    archives = [found for source in sources if is_archive((found := split_source(source, storage))[0], storage)]
+    ends = []
+    for path, _ in archives:
+        with translate_errors(path):
+            ends += filter(None, [EventualArchive(path, storage).last_ms])
+    if not ends or any(target.index is not None for _, target in archives):
+        return manifest
+    return replace(manifest, eventual_ms=max(target.stamp_ms or 0 for _, target in archives) or min(ends))
 
-    Return why the backups among them are incomplete, if they are.
-    """
-    candidates, omissions = [], list[str]()
+
+def omissions_of(folder: str, manifest: Manifest, storage: Storage) -> list[str]:
+    """Return why the sources of a manifest are incomplete, from their headers and listings. Raises RaftKVError."""
+    found, time_ms = list[str](), manifest.eventual_ms
+    for part in manifest.shards:
+        path, target = split_source(resolve(folder, part.source), storage)
+        with translate_errors(path):
+            if target.index is None and not is_directory(path, storage):
+                found += backup.info(path, storage).origin.omissions
+            elif target.index is not None and not isinstance(time_ms, UnsetType):
+                if not EventualArchive(path, storage).restrict([(time_ms, time_ms)]):
+                    found.append(f"{path} may lack writes to eventual databases up to {format_timestamp(time_ms)}")
+    return found
+
+
+def verify_sources(folder: str, manifest: Manifest, files: Files) -> None:
+    """Read all sources of the manifest in ``folder``, and check that it was made from them. Raises RaftKVError."""
+    candidates = []
     for part in (part for shard in manifest.shards for part in (shard, *shard.older)):
         path = resolve(folder, part.source)
         with translate_errors(path):
             is_file = files.exists(path) and not is_directory(path, files)
         if is_file:
-            omissions += backup.verify(path, files).origin.omissions
+            backup.verify(path, files)
             with backup.open_backup(path, files) as opened:
                 candidates.append(backup_candidate(part.source, opened.origin, opened))
         else:
@@ -120,7 +147,6 @@ def verify_sources(folder: str, manifest: Manifest, files: Files) -> list[str]:
             candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine))
     if assemble(candidates, accept_lost=True)[0].shards != manifest.shards:
         raise RaftKVError(f"{join(folder, MANIFEST)} does not match its sources: one of them was replaced")
-    return omissions
 
 
 class _Sources:

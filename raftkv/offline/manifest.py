@@ -71,6 +71,8 @@ class Manifest(Struct, frozen=True):
 
     format: int
     shards: tuple[Part, ...]
+    eventual_ms: Natural | UnsetType = UNSET
+    """The time for the eventual databases of sources that are archives. By default, it is that of each one's entry."""
 
 
 class _Format(Struct):

@@ -198,6 +198,26 @@ def test_a_lost_copy_leaves_a_gap(monkeypatch):
     assert world.outcome(before.progress.reached_ms + 1) == "refused"
 
 
+def test_a_writer_that_falls_behind_its_log_leaves_a_gap_that_no_restore_crosses_silently(monkeypatch):
+    world = World(0, monkeypatch).run(faults=False)
+    node, times = world.nodes[world.writer], []
+    node.retain_bytes = 0
+    for _ in range(6):
+        world.write(world.cluster.members[world.writer])
+        times.append(world.cluster.wall.ms)
+        world.save(snapshot=True)
+    assert not world.copier.can_continue
+    world.copier = LogCopier(SETTINGS, node, "archive")
+    world.cluster.settle(1)
+    world.save(snapshot=False)
+    world.copy()
+    ((_, problem),) = world.archive.problems()
+    assert "there is a gap" in problem
+    outcomes = [*map(world.outcome, times)]
+    assert (outcomes[0], outcomes[-1]) == ("refused", "exact")
+    assert [bool(world.archive.restrict([(ms, ms)])) for ms in times] == [item == "exact" for item in outcomes]
+
+
 def test_the_last_restorable_time_precedes_a_lost_file(monkeypatch):
     world = World(0, monkeypatch).run(faults=False)
     for _ in range(3):

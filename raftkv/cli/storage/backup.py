@@ -139,7 +139,7 @@ def _back_up_shards(endpoint: Endpoint, output: str, storage: Storage, options: 
         sys.stderr.write(f"{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
     omissions = [text for info in infos.values() for text in info.origin.omissions]
     if as_json:
-        print(json.dumps(_manifest_fields(manifest) | {"complete": not omissions}))
+        print(json.dumps(_manifest_fields(manifest, omissions)))
     else:
         print(
             f"{_describe_manifest(manifest)}\nverified: every slot has one owner, and every transaction is whole",
@@ -184,6 +184,7 @@ def combine(
     """
     from raftkv.backups.take import new_directory
     from raftkv.offline.combine import combine as make_manifest
+    from raftkv.offline.combine import omissions_of, with_eventual_time
     from raftkv.offline.manifest import write_manifest
 
     with exit_on_error("backup"):
@@ -198,8 +199,11 @@ def combine(
             )
             for warning in warnings:
                 warn(warning)
+            manifest = with_eventual_time(manifest, sources, storage)
+            omissions = omissions_of(output, manifest, storage)
             write_manifest(output, manifest, storage)
-    print(json.dumps(_manifest_fields(manifest)) if as_json else _describe_manifest(manifest))
+    print(json.dumps(_manifest_fields(manifest, omissions)) if as_json else _describe_manifest(manifest))
+    _report_omissions(omissions, accept=True)
 
 
 @app.command("ls")
@@ -250,29 +254,37 @@ def verify(file: File, identity: Identity = None, as_json: AsJson = False) -> No
 
 def _print(file: str, identity: Path | None, *, check: bool, as_json: bool) -> None:
     from raftkv.offline import backup as files
-    from raftkv.offline.combine import verify_sources
+    from raftkv.offline.combine import omissions_of, verify_sources
     from raftkv.offline.histories import single_backup
     from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
 
+    omissions: list[str] | None = None
     with exit_on_error("backup"):
         storage = open_storage(identity)
         file = single_backup(file, storage, warn)
         if is_sharded_backup(file, storage):
             manifest = read_manifest(f"{file.rstrip('/')}/{MANIFEST}", storage)
-            omissions = verify_sources(file, manifest, storage) if check else []
-            found = _manifest_fields(manifest) | ({"complete": not omissions} if check else {})
-            text = _describe_manifest(manifest)
+            try:
+                if check:
+                    verify_sources(file, manifest, storage)
+                omissions = omissions_of(file, manifest, storage)
+            except RaftKVError as error:  # the manifest can be shown without its sources, and without a key
+                if check:
+                    raise
+                warn(f"the backup may be incomplete: {error.message}")
+            found, text = _manifest_fields(manifest, omissions), _describe_manifest(manifest)
         else:
             info = (files.verify if check else files.info)(file, storage)
             found, text, omissions = fields(info), describe(info), info.origin.omissions
     print(json.dumps(found) if as_json else text + ("\nverified: every checksum matches" if check else ""))
-    _report_omissions(omissions, accept=not check)
+    _report_omissions(omissions or [], accept=not check)
 
 
-def _manifest_fields(manifest: Manifest) -> dict[str, object]:
+def _manifest_fields(manifest: Manifest, omissions: list[str] | None) -> dict[str, object]:
+    """``omissions`` is None if they are unknown."""
     import msgspec
 
-    return dict(msgspec.to_builtins(manifest))
+    return {**msgspec.to_builtins(manifest), "complete": None if omissions is None else not omissions}
 
 
 def _describe_manifest(manifest: Manifest) -> str:
@@ -308,9 +320,10 @@ def describe(info: BackupInfo) -> str:
 def _report_omissions(omissions: list[str], *, accept: bool) -> None:
     for text in omissions:
         warn(text)
-    if omissions and not accept:
+    if omissions:
         print("INCOMPLETE: the backup holds all other data; take another once the cause is fixed", file=sys.stderr)
-        raise typer.Exit(EXIT_INCOMPLETE)
+        if not accept:
+            raise typer.Exit(EXIT_INCOMPLETE)
 
 
 def _to_stdout(data: bytes) -> None:

@@ -29,6 +29,9 @@ if TYPE_CHECKING:
     from raftkv.offline.restore import RestoreResult
 
 EXIT_REFUSED: Final = 2
+INCOMPLETE: Final = (
+    "warning: this restore is INCOMPLETE and may lack acknowledged writes; --strict refuses such a restore"
+)
 
 
 def restore(
@@ -150,9 +153,11 @@ def restore(
             point, str(directory), node_id=node_id, members=job.members, cluster_id=chosen, disk_id=secrets.token_hex(8)
         )
     if as_json:
-        print(json.dumps(asdict(restored) | job.report(point)))
-        return
-    print(*next_steps(restored, point, node_id, job.members, directory), *job.reach(), sep="\n")
+        print(json.dumps(asdict(restored) | job.report(point)), flush=True)
+    else:
+        print(*next_steps(restored, point, node_id, job.members, directory), *job.reach(), sep="\n", flush=True)
+    if not job.is_complete:  # the exit code stays 0, because scripts for release 0.2.0 rely on that
+        print(INCOMPLETE, file=sys.stderr)
 
 
 @dataclass(slots=True)
@@ -172,8 +177,14 @@ class _Job:
     pin: Pin | None = None
     eventual_ms: int = 0
     """The time of the eventual databases, if they come from an archive."""
+    combined_ms: int = 0
+    """The time that a combined backup asks for them."""
     lacks_eventual: bool = False
     warnings: list[str] = field(default_factory=list)
+
+    @property
+    def is_complete(self) -> bool:
+        return (self.pin is None or self.pin.is_complete) and not self.lacks_eventual
 
     def warn(self, text: str) -> None:
         if text not in self.warnings:
@@ -225,8 +236,8 @@ class _Job:
 
         if not archive.copies and not archive.damaged:
             return
-        wanted_ms = self.target.stamp_ms
-        if self.target.index is not None or (self.layout and self.pin is None):  # a combined backup names an entry too
+        wanted_ms = self.combined_ms or self.target.stamp_ms
+        if self.target.index is not None or (self.layout and self.pin is None and not wanted_ms):
             wanted_ms = point.machine.stamp_ms
             self.warn(f"eventual databases go back to the time of entry {point.index}")
         self.eventual_ms, shortfall = add_archived(point, archive, wanted_ms, self.pin)
@@ -295,7 +306,9 @@ class _Job:
                 "a sharded backup takes --shard instead of --peers, and holds one point; for another point, pass "
                 "ARCHIVE@TIME for each shard to raftkv backup combine"
             )
-        return self._own_shard(source, read_manifest(f"{source.rstrip('/')}/{MANIFEST}", self.storage))
+        manifest = read_manifest(f"{source.rstrip('/')}/{MANIFEST}", self.storage)
+        self.combined_ms = manifest.eventual_ms if isinstance(manifest.eventual_ms, int) else 0
+        return self._own_shard(source, manifest)
 
     def _own_shard(self, folder: str, manifest: Manifest) -> RestoredState:
         from raftkv.offline.restore_shard import load_part, new_directory, settle
@@ -319,6 +332,7 @@ class _Job:
         pin, stamp_ms = self.pin, point.machine.stamp_ms
         own = Reached(point.machine.shards.number, point.index, stamp_ms, self.target.stamp_ms or stamp_ms)
         shards = pin.shards if pin else (own,)
+        until_ms = min(item.until_ms for item in shards)
         return {
             "node": self.node_id,
             "index": point.index,
@@ -327,9 +341,9 @@ class _Job:
             "from_cluster": point.cluster_id,
             "source": self.source,
             "point": pin.encode() if pin else "",
-            "time": format_timestamp(min(item.until_ms for item in shards)),
+            "time": format_timestamp(min(until_ms, self.eventual_ms or until_ms)),
             "eventual_time": format_timestamp(self.eventual_ms) if self.eventual_ms else None,
-            "complete": (pin is None or pin.is_complete) and not self.lacks_eventual,
+            "complete": self.is_complete,
             "shards": msgspec.to_builtins(shards),
             "warnings": self.warnings,
         }

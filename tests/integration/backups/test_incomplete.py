@@ -5,6 +5,7 @@ import shutil
 import time
 
 from chaos.cluster import wait_until
+from tests.forks import FORKS
 from tests.integration.backups.helpers import info, run
 from tests.integration.cli.test_shards import shards
 from tests.integration.eventual.nodes import wait_served
@@ -59,3 +60,9 @@ def test_one_shard_makes_a_sharded_backup_incomplete(make_sharded, tmp_path):
     sharded[1].kill(sharded[1].follower())
     assert "may lack" in run("backup", "-p", sharded[0].ports[0], "-o", tmp_path / "backup", code=3)
     assert '"complete": false' in run("backup", "verify", tmp_path / "backup", "--json", code=3)
+    assert json.loads(run("backup", "info", tmp_path / "backup", "--json"))["complete"] is False
+    files = sorted((tmp_path / "backup").glob("*.backup"))
+    combined = FORKS.run("backup", "combine", "-o", str(tmp_path / "combined"), *map(str, files))
+    assert (combined.returncode, "INCOMPLETE" in combined.stderr) == (0, True)
+    files[1].unlink()
+    assert json.loads(run("backup", "info", tmp_path / "backup", "--json"))["complete"] is None

@@ -1,11 +1,13 @@
 """Backups and archives of eventual databases that are spread over shards."""
 
+import json
+
 from chaos.cluster import wait_until
 from chaos.shards import ShardedCluster
 from persistence.storage import Storage
 from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.restorable import restorable, stored_clusters
-from tests.integration.backups.helpers import moment
+from tests.integration.backups.helpers import contents, moment
 from tests.integration.cli.test_shards import shards
 from tests.integration.eventual.nodes import cluster_wait
 from tests.integration.shards.test_shard_backup import restore, run
@@ -56,3 +58,29 @@ def test_backups_and_archives_restore_the_keys_of_all_shards(make_sharded, store
             assert content(proxy_of(new)) == expected
         finally:
             new.close()
+
+
+def test_a_combined_backup_has_the_eventual_writes_since_the_last_entry(make_sharded, tmp_path):
+    prefix = tmp_path / "prefix"
+    sharded = make_sharded(2, proxy=True, archive_dir=prefix, backup_to=prefix, archive_file_s=1)
+    shards(sharded, "eventual", 1)
+    wait_archived(str(prefix))
+    proxy = proxy_of(sharded)
+    proxy.set("k", "wanted")
+    wanted = moment()
+    proxy.set("k", "later")
+    wait_archived(str(prefix))
+    sharded.close()
+
+    def combine(name, time):
+        sources = (f"{log}@{time}" for log in prefix.glob("*/log"))
+        return json.loads(run("backup", "combine", "-o", tmp_path / name, "--json", *sources))["complete"]
+
+    assert combine("then", wanted)
+    layout = ("--cluster-id", "new", "--shard", "0:a=127.0.0.1:1", "--shard", "1:b=127.0.0.1:2", "--strict")
+    for node in "ab":
+        run("restore", tmp_path / "then", "--data", tmp_path / node, "--id", node, *layout)
+    assert contents(tmp_path / "a", 1) | contents(tmp_path / "b", 1) == {"k": b"wanted"}
+    for file in prefix.glob("*/log/eventual/*/*.entries"):
+        file.unlink()
+    assert not combine("lost", wanted)

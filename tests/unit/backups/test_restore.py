@@ -203,6 +203,8 @@ def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
     assert (beyond["complete"], beyond["time"]) == (False, format_timestamp(at(10)))
     assert "later writes may be missing" in beyond["warnings"][0]
     assert "INCOMPLETE" in restoring("--to-time", format_timestamp(at(30)))
+    words = ["restore", str(tmp_path), "--data", str(tmp_path / "new"), "--to-time", format_timestamp(at(30)), "--json"]
+    assert "INCOMPLETE" in CliRunner().invoke(app, words).stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize(
