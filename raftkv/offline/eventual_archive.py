@@ -32,6 +32,8 @@ from raftkv.offline.repository import CopyProgress, DamagedError, decode
 
 FOLDER: Final = "eventual"
 PROGRESS: Final = "progress.json"
+LAG_MS: Final = 2000
+"""How far a member may be behind at the end of an archive before the newest point counts as incomplete."""
 _COPY: Final = re.compile(r"(\d{1,20})-[0-9a-f]+", re.ASCII)
 Span: TypeAlias = tuple[int, int]
 """The first and the last time of a period."""
@@ -47,7 +49,11 @@ class LogCopy:
 
     def __str__(self) -> str:
         first, last = format_timestamp(self.first_ms) if self.first_ms else "the start", self.progress.reached_ms
-        return f"{self.files.path}  eventual databases from {first} to {format_timestamp(last)}"
+        text = f"{self.files.path}  eventual databases from {first} to {format_timestamp(last)}"
+        late = [
+            name for name, ms in self.progress.members.items() if max(ms, self.progress.complete_ms) < last - LAG_MS
+        ]
+        return f"{text}, without the latest writes of {', '.join(late)}" if late else text
 
     @property
     def first_ms(self) -> int:

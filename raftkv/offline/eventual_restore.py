@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import replace
-from typing import Final
 
 from msgspec import structs
 
@@ -23,12 +22,9 @@ from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import REPLICA_BYTES, dominates
 from raftkv.offline.combine import LOOKBACK_MS
 from raftkv.offline.eventual import TERM
-from raftkv.offline.eventual_archive import EventualArchive, LogCopy
+from raftkv.offline.eventual_archive import LAG_MS, EventualArchive, LogCopy
 from raftkv.offline.points import RestoredState, RestoreTarget
 from raftkv.offline.recovery_point import Pin
-
-LAG_MS: Final = 2000
-"""How far a member may be behind at the end of an archive before the newest point counts as incomplete."""
 
 
 def add_archived(

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
     from raftkv.offline.manifest import Manifest
 
 EXIT_INCOMPLETE: Final = 3
+INCOMPLETE: Final = (
+    "INCOMPLETE: the backup can be restored, and holds all other data. A complete one needs every member to be up or "
+    "removed, and a node without quarantined keys"
+)
 
 app = typer.Typer(
     help="Back up a running cluster into one file, from any node; inspect and verify backups.\n\n"
@@ -321,7 +325,7 @@ def _report_omissions(omissions: list[str], *, accept: bool) -> None:
     for text in omissions:
         warn(text)
     if omissions:
-        print("INCOMPLETE: the backup holds all other data; take another once the cause is fixed", file=sys.stderr)
+        print(INCOMPLETE, file=sys.stderr)
         if not accept:
             raise typer.Exit(EXIT_INCOMPLETE)
 

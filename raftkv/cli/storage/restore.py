@@ -249,7 +249,10 @@ class _Job:
 
     def _report_omission(self, text: str) -> None:
         if self.strict:
-            raise RaftKVError(f"{text}. Nothing was written. Pass another source or --to-time, or leave out --strict")
+            raise RaftKVError(
+                f"{text}. Nothing was written. Choose a backup or a time that raftkv backup ls or raftkv archive ls "
+                "lists as restorable, pass --no-eventual, or leave out --strict"
+            )
         self.lacks_eventual = True
         self.warn(text)
 
@@ -361,9 +364,10 @@ class _Job:
         if self.layout or len(self.members) > 1:
             yield f"point        pass this to the other nodes: --point {self.pin.encode()}"
         yield f"source       {self.source}"
+        writes = "every linearizable write" if self.eventual_ms or self.lacks_eventual else "every write"
         for item in self.pin.shards:
             name = "reached" if item.shard is None else f"shard {item.shard}"
-            yield f"{name:<12} entry {item.index}, with every write up to {format_timestamp(item.until_ms)}"
+            yield f"{name:<12} entry {item.index}, with {writes} up to {format_timestamp(item.until_ms)}"
         if not self.pin.is_complete:
             yield f"INCOMPLETE   writes between that and {self.target} may be missing"
 

@@ -85,6 +85,7 @@ def test_the_status_shows_the_writes_of_a_member_that_is_cut_off(make_cluster, t
     wait_stored(prefix, written + 4, "reached_ms")
     assert max(listed_s(), number(leader, "restorable_last_time")) < written
     assert number(cut, "archive_lag_seconds") > 3
+    assert f"without the latest writes of n{cut + 1}" in run("archive", "ls", prefix)
 
     nodes[cut].execute_command("FAULT", "HEAL")
     wait_until(lambda: number(cut, "restorable_last_time") > written, "a later time", 60)
