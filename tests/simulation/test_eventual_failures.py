@@ -155,6 +155,14 @@ def test_unmergeable_key_is_reported_and_other_keys_keep_working(monkeypatch, re
             b"".join(dump(member.store))
 
 
+@pytest.mark.parametrize("words", ["KEYS *", "SCAN 0", "DBSIZE", "SORT list GET *"])
+def test_a_command_that_would_miss_a_quarantined_key_is_refused(monkeypatch, reports, words):
+    member = poisoned_world(monkeypatch).members["n1"]
+    assert "could be incomplete" in str(member.run(*words.split()))
+    member.run("DEL", "k")
+    assert not isinstance(member.run(*words.split()), Exception)
+
+
 @pytest.mark.parametrize("words", [("DEL", "k", "k"), ("UNLINK", "k"), ("FLUSHDB",), ("FLUSHALL",)])
 def test_deleting_the_key_on_one_node_ends_the_quarantine_everywhere(monkeypatch, reports, words):
     world = poisoned_world(monkeypatch)
@@ -225,7 +233,7 @@ def test_a_key_that_fails_to_load_from_several_rows_can_be_deleted_everywhere(mo
     assert two.content() == copy.content()
 
 
-def test_stripe_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, reports):
+def test_stripe_with_a_quarantined_key_is_withheld_from_a_full_sync_without_its_log(monkeypatch, reports):
     world = EventualSimulation(1, nodes=2, drain_threshold=1)
     member, two = world.members.values()
     member.run("SET", "k", "old")
