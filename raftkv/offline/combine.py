@@ -7,7 +7,6 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from msgspec import UnsetType
 from msgspec.structs import replace
 
 from persistence.files import Files, join
@@ -125,9 +124,12 @@ def omissions_of(folder: str, manifest: Manifest, storage: Storage) -> list[str]
         with translate_errors(path):
             if target.index is None and not is_directory(path, storage):
                 found += backup.info(path, storage).origin.omissions
-            elif target.index is not None and not isinstance(time_ms, UnsetType):
-                if not EventualArchive(path, storage).restrict([(time_ms, time_ms)]):
-                    found.append(f"{path} may lack writes to eventual databases up to {format_timestamp(time_ms)}")
+            elif (
+                target.index is not None
+                and time_ms
+                and not EventualArchive(path, storage).restrict([(time_ms, time_ms)])
+            ):
+                found.append(f"{path} may lack writes to eventual databases up to {format_timestamp(time_ms)}")
     return found
 
 

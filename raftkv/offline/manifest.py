@@ -66,13 +66,13 @@ class Part(Struct, frozen=True):
         return () if isinstance(self.fallbacks, UnsetType) else self.fallbacks
 
 
-class Manifest(Struct, frozen=True):
+class Manifest(Struct, frozen=True, omit_defaults=True):
     """The content of ``manifest.json``."""
 
     format: int
     shards: tuple[Part, ...]
-    eventual_ms: Natural | UnsetType = UNSET
-    """The time for the eventual databases of sources that are archives. By default, it is that of each one's entry."""
+    eventual_ms: Natural = 0
+    """The time for the eventual databases of sources that are archives, or 0 for that of each one's entry."""
 
 
 class _Format(Struct):

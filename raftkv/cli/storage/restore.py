@@ -310,7 +310,7 @@ class _Job:
                 "ARCHIVE@TIME for each shard to raftkv backup combine"
             )
         manifest = read_manifest(f"{source.rstrip('/')}/{MANIFEST}", self.storage)
-        self.combined_ms = manifest.eventual_ms if isinstance(manifest.eventual_ms, int) else 0
+        self.combined_ms = manifest.eventual_ms
         return self._own_shard(source, manifest)
 
     def _own_shard(self, folder: str, manifest: Manifest) -> RestoredState:
