@@ -8,7 +8,8 @@ operation adds or removes specific writes and is idempotent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -43,6 +44,17 @@ copied, and the transfer must keep up with new writes.
 _LIST_SHARES: Final = 16
 
 
+@dataclass(slots=True)
+class KeyLog:
+    """A piece of the log records that rebuild a quarantined key (:mod:`raftkv.eventual.key_logs`), from format 5 on."""
+
+    stripe: StripeNumber
+    database: int
+    key: bytes
+    records: list[bytes]
+    is_last: bool = True
+
+
 class Chunk(msgspec.Struct, array_like=True, gc=False):
     """One message of a full sync of a stripe: some keys, and operations applied to the stripe during the sync.
 
@@ -63,6 +75,8 @@ class Chunk(msgspec.Struct, array_like=True, gc=False):
     operations: list[bytes]
     vector: list[Timestamp] | None = None
     """In the last chunk only: the stripe's version vector at that time."""
+    logs: list[KeyLog] = []
+    """What the receiver lacks of the keys that are quarantined on the sender, and so have no rows."""
 
 
 decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
@@ -102,11 +116,16 @@ def scan(current: Callable[[], Entry], kind: int) -> Iterator[tuple[bytes, Cell]
 
 class StripeTransfer:
     """Produces the chunks of one outgoing full sync of a stripe. ``max_cells`` limits the strings and elements per
-    chunk.
+    chunk. ``logs`` are those of the stripe's quarantined keys, with None wherever the search for them may pause.
     """
 
-    def __init__(self, store: Store, feed: ReplicationBacklog, stripe: int, max_cells: int) -> None:
+    def __init__(
+        self, store: Store, feed: ReplicationBacklog, stripe: int, max_cells: int, logs: Iterable[KeyLog | None] = ()
+    ) -> None:
         self.stripe = stripe
+        self.quarantined = store.quarantined_keys(stripe)
+        """The transfer must restart if these keys change."""
+        self._logs = iter(logs)
         self.position = feed.head
         """The next backlog position to read. The transfer must restart if the backlog drops that operation."""
         self._store, self._feed, self._max_cells = store, feed, max_cells
@@ -142,6 +161,9 @@ class StripeTransfer:
             if stripe == self.stripe:
                 chunk.operations.append(raw)
                 size += len(raw)
+        for log in self._logs:
+            chunk.logs += [] if log is None else [log]
+            return chunk
         size = cells = 0
         for row, count in self._rows:
             chunk.rows.append(row)
@@ -153,13 +175,16 @@ class StripeTransfer:
         return chunk
 
 
-def read_rows(store: Store, stripe: int, max_cells: int) -> Iterator[tuple[bytes, int]]:
+def read_rows(
+    store: Store, stripe: int, max_cells: int, only: tuple[int, bytes] | None = None
+) -> Iterator[tuple[bytes, int]]:
     """Yield a stripe's keys as encoded :class:`KeyRow` records, each with the number of strings or elements in it.
 
-    A key that cannot be read is quarantined.
+    ``only`` selects one key of one database. A key that cannot be read is quarantined.
     """
-    for number, view in list(store.views.items()):
-        for key in list(view.entries[stripe]):
+    for number in list(store.views) if only is None else only[:1]:
+        view = store.views[number]
+        for key in list(view.entries[stripe]) if only is None else only[1:]:
             mark = view.entries[stripe].get(key)
             try:
                 if type(mark) is bytes and len(mark) == STAMP_BYTES:

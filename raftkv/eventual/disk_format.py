@@ -9,9 +9,7 @@ before the restart as another replica's data.
 from __future__ import annotations
 
 import struct
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from itertools import chain, compress
 from typing import Final, cast
 
@@ -19,12 +17,12 @@ import msgspec
 
 from raftkv.errors import InvariantError
 from raftkv.eventual.backlog import ReplicationBacklog
-from raftkv.eventual.chunks import CHUNK_MARK, Chunk, StripeTransfer, decode_chunk, read_rows
-from raftkv.eventual.merging import stage
-from raftkv.eventual.operations import Operation, decode_operation, decode_row
-from raftkv.eventual.states import STRIPE_MARK, StripeState, decode_state, fill, merge_stripe_state, state_of
+from raftkv.eventual.chunks import Chunk, KeyLog, StripeTransfer
+from raftkv.eventual.merging import KeyReplay, Record, decode_record, replay_record
+from raftkv.eventual.operations import Operation, decode_row
+from raftkv.eventual.states import StripeState, decode_state, fill, state_of
 from raftkv.eventual.store import Store
-from raftkv.eventual.stripes import STRIPES, StripeNumber
+from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import join_vector, ms_of
 from raftkv.serialization import encode_msgpack, encode_msgpack_into
 
@@ -36,20 +34,8 @@ CELLS: Final = 2000
 """The most strings and elements in a chunk of a snapshot, and in a step of a replayed merge."""
 _LENGTH: Final = struct.Struct("<Q")
 _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
-
-
-@dataclass(slots=True)
-class KeyLog:
-    """The log records that rebuild a quarantined key from nothing. From format 5 on, these follow a snapshot's chunks."""
-
-    stripe: StripeNumber
-    database: int
-    key: bytes
-    records: list[bytes]
-
-
 _decode_chunked: Final = msgspec.msgpack.Decoder(Chunk | KeyLog).decode
-"""Tells the two apart because a chunk is an array, and a key's log is a map."""
+"""Tells the two apart because a chunk is an array, and a key's log is a map. The logs follow the chunks."""
 
 
 def encode_entry(records: list[bytes], format_version: int = VERSION) -> bytes:
@@ -76,13 +62,9 @@ class TimeLimit:
         return sync.stripe not in self.stopped
 
 
-def entry_records(entry: bytes) -> Iterator[Operation | Chunk | StripeState]:
+def entry_records(entry: bytes) -> Iterator[Record]:
     """Decode the records of a log entry."""
-    for record in _decode(memoryview(entry)[1:]):
-        if record[:1] == STRIPE_MARK:
-            yield decode_state(record[1:])
-        else:
-            yield decode_chunk(record[1:]) if record[:1] == CHUNK_MARK else decode_operation(record)
+    return map(decode_record, _decode(memoryview(entry)[1:]))
 
 
 def replay(store: Store, entry: bytes, limit: TimeLimit | None = None) -> None:
@@ -90,15 +72,8 @@ def replay(store: Store, entry: bytes, limit: TimeLimit | None = None) -> None:
     _read_format(store, entry)
     try:
         for record in entry_records(entry):
-            if isinstance(record, Operation):
-                if limit is None or limit.admits(record):
-                    store.receive(record)
-            elif limit is None or limit.admits_sync(record):
-                if isinstance(record, StripeState):
-                    merge_stripe_state(store, record)
-                elif (merge := stage(store, record, CELLS)) is not None:
-                    while merge.step():
-                        pass
+            if limit is None or (limit.admits(record) if isinstance(record, Operation) else limit.admits_sync(record)):
+                replay_record(store, record, CELLS)
     except (msgspec.DecodeError, ValueError) as error:
         raise InvariantError(f"an entry of the log of eventual databases cannot be read: {error}") from error
 
@@ -111,14 +86,16 @@ def _read_format(store: Store, data: bytes | bytearray) -> int:
     return data[0]
 
 
-def dump(store: Store, key_logs: Sequence[KeyLog] = ()) -> Iterator[bytes]:
+def dump(store: Store, key_logs: Iterable[KeyLog] = ()) -> Iterator[bytes]:
     """Yield a snapshot. Raise InvariantError if a quarantined key has no log: loading the snapshot would delete it."""
     yield bytes([store.format])
+    logged = 0
     for record in chain(_records(store), key_logs):
+        logged += isinstance(record, KeyLog) and record.is_last
         encode_msgpack_into(record, encoded := bytearray(), _LENGTH.size)
         _LENGTH.pack_into(encoded, 0, len(encoded) - _LENGTH.size)
         yield cast("bytes", encoded)  # not a copy, because a string may be large
-    if store.withheld.total() > len(key_logs):
+    if store.withheld.total() > logged:
         raise InvariantError(f"stripe {min(store.withheld)} of the eventual databases has a quarantined key")
     if store.format >= CHUNKED_SNAPSHOTS:
         yield _LENGTH.pack(0)
@@ -143,39 +120,26 @@ def load(store: Store, content: Iterable[bytes]) -> None:
     """
     try:
         fill(store, map(decode_row, chain.from_iterable(_rows(store, content))))
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, ValueError) as error:
         raise InvariantError(f"a snapshot of eventual databases cannot be read: {error}") from error
 
 
 def _rows(store: Store, content: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Yield the rows of each record of a snapshot, and give the store the version vectors."""
-    errors: deque[Exception] = deque(maxlen=1)
-    scratch = Store(store.clock.replica, store.clock.wall_ms, lambda error, _database, _key: errors.append(error))
+    replays: dict[tuple[int, bytes], KeyReplay] = {}
     for record in snapshot_records(store, content):
         if isinstance(record, KeyLog):
-            yield _replay_key(store, record, scratch, errors)
+            name = record.database, record.key
+            own = replays.pop(name, None) or KeyReplay(store, *name, CELLS)
+            for raw in record.records:
+                own.apply(raw)
+            if record.is_last:
+                yield own.finish() or []
+            else:
+                replays[name] = own
         else:
             join_vector(store.seen[record.stripe], record.base if isinstance(record, Chunk) else record.vector)
             yield record.rows
-
-
-def _replay_key(store: Store, log: KeyLog, scratch: Store, errors: Sequence[Exception]) -> list[bytes]:
-    """Return the rows of a key that was quarantined, or quarantine it again if the replay fails.
-
-    In ``store``, the operations would count as duplicates, and the full syncs would delete the other keys. So the replay
-    uses ``scratch``, which reports to ``errors``, and leaves it empty again.
-    """
-    replay(scratch, encode_entry(log.records, store.format))
-    rows = [row for row, _ in read_rows(scratch, log.stripe, CELLS)]
-    scratch.seen[log.stripe].clear()
-    scratch.open(log.database).drop(log.key)
-    if (held := scratch.views[log.database].quarantined.get(log.key)) is None:
-        return rows
-    scratch.release(held)
-    view = store.open(log.database)
-    store.quarantine(log.database, log.key, errors[-1])
-    view.quarantined[log.key] = held  # it knows the increments that a delete must cancel
-    return []
 
 
 def snapshot_records(store: Store, pieces: Iterable[bytes]) -> Iterator[Chunk | StripeState | KeyLog]:

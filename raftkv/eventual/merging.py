@@ -22,12 +22,13 @@ import msgspec
 import zstandard
 
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.chunks import Chunk, cell_count, scan
+from raftkv.eventual.chunks import CHUNK_MARK, Chunk, cell_count, decode_chunk, read_rows, scan
 from raftkv.eventual.contents import LARGE, LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, EncodedOperation, KeyRow, Operation, decode_operation, decode_row, encode
+from raftkv.eventual.quarantine import Quarantined
 from raftkv.eventual.rows import merge_entry
-from raftkv.eventual.states import merge_row
+from raftkv.eventual.states import STRIPE_MARK, StripeState, decode_state, fill, merge_row, merge_stripe_state
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
@@ -35,6 +36,8 @@ from raftkv.fast import KeyTable
 
 Work: TypeAlias = Iterator[int]
 """A resumable computation. Wherever it may pause, it yields the number of elements handled since the last yield."""
+Record: TypeAlias = Operation | Chunk | StripeState
+"""What a log entry consists of."""
 _decode_rows: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
@@ -61,6 +64,65 @@ def stage(store: Store, chunk: Chunk, max_cells: int) -> StripeMerge | None:
 
 def _staged_rows(chunk: Chunk) -> list[bytes]:
     return _decode_rows(zstandard.decompress(chunk.rows[0])) + chunk.rows[1:]
+
+
+def decode_record(raw: bytes) -> Record:
+    if raw[:1] == STRIPE_MARK:
+        return decode_state(raw[1:])
+    return decode_chunk(raw[1:]) if raw[:1] == CHUNK_MARK else decode_operation(raw)
+
+
+def replay_record(store: Store, record: Record, max_cells: int) -> None:
+    """Apply a record at once. Raise ValueError if it is a chunk that is out of order."""
+    if isinstance(record, Operation):
+        store.receive(record)
+    elif isinstance(record, StripeState):
+        merge_stripe_state(store, record)
+    elif (merge := stage(store, record, max_cells)) is not None:
+        while merge.step():
+            pass
+
+
+class KeyReplay:
+    """Replays the log records of one key (:mod:`raftkv.eventual.key_logs`) in a store of its own.
+
+    In the node's store, the operations would count as duplicates, and the full syncs would delete the other keys.
+    """
+
+    def __init__(self, store: Store, number: int, key: bytes, max_cells: int) -> None:
+        self._store, self._name, self._max_cells = store, (number, key), max_cells
+        self._errors: deque[Exception] = deque(maxlen=1)
+        keep = self._errors.append
+        self._scratch = Store(store.clock.replica, store.clock.wall_ms, lambda error, _database, _key: keep(error))
+        self._scratch.format = store.format
+        self._view = self._scratch.open(number)
+
+    def begin_with_own_copy(self, vector: VersionVector) -> Quarantined | None:
+        """Begin with the node's copy of the key, which reflects ``vector``. Return its quarantine, if it is in one."""
+        (number, key), scratch = self._name, self._scratch
+        stripe = stripe_of(key)
+        rows = [row for row, _ in read_rows(self._store, stripe, self._max_cells, self._name)]
+        scratch.seen[stripe].update(vector)
+        if (held := self._store.views[number].quarantined.get(key)) is None:
+            fill(scratch, map(decode_row, rows))
+        else:
+            scratch.withheld[stripe] = 1
+            self._view.quarantined[key] = Quarantined(number, key, {})
+            self._view.quarantined[key].track_copy(held)
+        return held
+
+    def apply(self, raw: bytes) -> None:
+        replay_record(self._scratch, decode_record(raw), self._max_cells)
+
+    def finish(self) -> list[bytes] | None:
+        """Return the rows of the key. If the replay has failed, quarantine the key on the node and return None."""
+        number, key = self._name
+        rows = [row for row, _ in read_rows(self._scratch, stripe_of(key), self._max_cells)]
+        if (failed := self._view.quarantined.get(key)) is None:
+            return rows
+        held = self._store.open(number).quarantined.get(key) or self._store.quarantine(number, key, self._errors[-1])
+        held.track_copy(failed)  # it knows the increments that a delete must cancel
+        return None
 
 
 class StripeMerge:
@@ -134,10 +196,15 @@ class StripeMerge:
         return self._local_vector | ({replica: seen[replica]} if replica in seen else {})
 
     def _run(self, chunks: deque[Chunk]) -> Work:
+        logs: defaultdict[tuple[int, bytes], list[bytes]] = defaultdict(list)
         for chunk in chunks:
+            for log in chunk.logs:
+                logs[log.database, log.key] += log.records
             for raw in chunk.operations:
                 self._index_operation(decode_operation(raw), self._sent)
                 yield 1
+        for (number, key), records in logs.items():
+            yield from self._merge_log(number, key, records)
         rows = (decode_row(raw) for _ in range(len(chunks)) for raw in _staged_rows(chunks.popleft()))
         for (number, key), pieces in groupby(rows, attrgetter("database", "key")):
             yield from self._merge_key(number, key, pieces)
@@ -154,7 +221,22 @@ class StripeMerge:
             ]:
                 yield number, key
 
-    def _merge_key(self, number: int, key: bytes, pieces: Iterator[KeyRow]) -> Work:
+    def _merge_log(self, number: int, key: bytes, records: list[bytes]) -> Work:
+        """Merge a key that is quarantined on the sender, which has sent the log records that this node lacks."""
+        view = self._store.open(number)
+        while True:
+            replay = KeyReplay(self._store, number, key, self._max_cells)
+            held = replay.begin_with_own_copy(self._local_vector)
+            for raw in records:
+                replay.apply(raw)
+                yield 1
+            if held in (None, view.quarantined.get(key)):  # otherwise a client has deleted the key meanwhile
+                break
+        rows = replay.finish()
+        pieces = map(decode_row, rows) if rows else iter([KeyRow(number, key, [])])
+        yield from self._merge_key(number, key, pieces, is_known=rows is not None)
+
+    def _merge_key(self, number: int, key: bytes, pieces: Iterator[KeyRow], *, is_known: bool = True) -> Work:
         store, name = self._store, (number, key)
         view = store.open(number)
         held, sent = view.quarantined.get(key), self._sent.pop(name, [])
@@ -163,7 +245,7 @@ class StripeMerge:
             view.entries[self.stripe].get(key)
         )
         # The peer's state replaces a quarantined key only if the peer has every operation on that key.
-        if held is None or dominates(self._remote_vector, held.vector):
+        if held is None or (is_known and dominates(self._remote_vector, held.vector)):
             local_vector = self._local_vector if held is None else {}
             missing = [operation for operation in sent if not covers(local_vector, operation.stamp)]
             try:

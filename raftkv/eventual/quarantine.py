@@ -7,8 +7,8 @@ operations are still logged and forwarded, so no write is lost. The quarantine e
 * a client deletes the key, which produces a *purge* operation; or
 * the node restarts and replays its log without the exception.
 
-A missing key means "deleted" in a stripe's state. So while a stripe has a quarantined key, the node does not send that
-stripe's state or compare its digest. A snapshot holds the key's log records instead (:mod:`raftkv.eventual.key_logs`).
+A missing key means "deleted" in a stripe's state. So snapshots and full syncs hold the key's log records instead
+(:mod:`raftkv.eventual.key_logs`), and the stripe's digest is not compared. Before format 5, neither has that stripe.
 """
 
 from __future__ import annotations
@@ -94,6 +94,12 @@ class Quarantined:
             for cell in cells:
                 for sum_row in cell.sums:
                     self._track_sum(kind, cell.element, Cut(sum_row.epoch, sum_row.stamp, sum_row.total))
+
+    def track_copy(self, other: Quarantined) -> None:
+        """Record all that is tracked about another copy of the key."""
+        join_vector(self.vector, other.vector.values())
+        for (kind, element, _), cut in other._sums.items():
+            self._track_sum(kind, element, cut)
 
     def _track_sum(self, kind: int, element: bytes, latest: Cut) -> None:
         known = self._sums.get((kind, element, latest.epoch))

@@ -18,10 +18,12 @@ from typing import Final
 
 import msgspec
 
-from raftkv.errors import ProtocolError
+from raftkv.errors import BusyError, ProtocolError
 from raftkv.eventual.backlog import ReplicationBacklog
 from raftkv.eventual.backpressure import WAIT_S
 from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, Chunk, StripeTransfer
+from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS
+from raftkv.eventual.key_logs import History, extract
 from raftkv.eventual.merging import StripeMerge, stage
 from raftkv.eventual.messages import DigestProbe, Message, decode_message
 from raftkv.eventual.operations import EncodedOperation, Operation, decode_operation, encode
@@ -50,6 +52,8 @@ RIVAL_BYTES: Final = 4 * 1024 * 1024
 """Once this much of a stripe is staged, other members wait with their full sync of that stripe."""
 HOLD_BACK_S: Final = 1.0
 """How long a member may take to get the changes of a merged stripe from other peers before this node sends the stripe."""
+HISTORY_RETRY_S: Final = 10.0
+"""How long stripes with quarantined keys wait after the search for their log records has failed."""
 STUCK_S: Final = 1.0
 """A refused send counts as an error only after this long without progress. Until then the link is merely busy."""
 HEARTBEAT_S: Final = 0.2
@@ -87,6 +91,9 @@ class EventualReplicator:
         """Called after remote changes were applied, either when their message arrived or later, if it had to
         be queued.
         """
+        self.history: Callable[[], History] | None = None
+        """Returns what is logged now. Reading that raises BusyError once a snapshot has replaced it."""
+        self._history_due_s = 0.0
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
@@ -324,7 +331,8 @@ class EventualReplicator:
 
     def _receive_chunk(self, peer: Peer, chunk: Chunk, now: float, raws: list[bytes]) -> None:
         store, before = self.store, dict(self.store.seen[chunk.stripe])
-        store.format, peer.replica, peer.last_chunk_s = max(store.format, CHUNKED), chunk.sender, now
+        store.format = max(store.format, CHUNKED_SNAPSHOTS if chunk.logs else CHUNKED)
+        peer.replica, peer.last_chunk_s = chunk.sender, now
         if any(self._is_rival(other, chunk, now) for other in self.peers.values()):
             self._abandon_transfer(chunk.sender)
             self._restart_session(peer, now)
@@ -519,7 +527,7 @@ class EventualReplicator:
             max(peer.not_before - now, 0.0)
             for peer in self.peers.values()
             if peer.up and peer.known is not None and peer.sent - peer.acked < WINDOW
-            if peer.full_sync.keys() - self.store.withheld.keys() or peer.next_position < self.backlog.head
+            if any(self._can_send(stripe, now) for stripe in peer.full_sync) or peer.next_position < self.backlog.head
         ]
         return min(waits, default=None)
 
@@ -564,8 +572,7 @@ class EventualReplicator:
     def _send_stripe(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> bool:
         """Send the peer the next part of a queued full sync: a chunk of a stripe, or a whole stripe.
 
-        Return False if no stripe can be sent. A stripe is skipped while it has a key that is quarantined after an
-        internal error.
+        Return False if no stripe can be sent.
         """
         if peer.transfer is not None:
             lacks = peer.full_sync[peer.transfer.stripe]
@@ -576,10 +583,11 @@ class EventualReplicator:
         for stripe, lacks in list(peer.full_sync.items()):
             if lacks is not None and dominates(known[stripe], lacks):
                 del peer.full_sync[stripe]
-            elif stripe not in self.store.withheld and self.store.format >= CHUNKED:
-                self._send_chunk(
-                    name, peer, StripeTransfer(self.store, self.backlog, stripe, self.limits.chunk_cells), known, now
-                )
+            elif self._can_send(stripe, now) and self.store.format >= CHUNKED:
+                keys = self.store.quarantined_keys(stripe)
+                logs = extract(keys, self.history(), dict(known[stripe])) if keys and self.history else ()
+                export = StripeTransfer(self.store, self.backlog, stripe, self.limits.chunk_cells, logs)
+                self._send_chunk(name, peer, export, known, now)
                 return True
             elif stripe not in self.store.withheld and (state := state_of(self.store, stripe)) is not None:
                 if self._send_message(name, peer, Message(0, 0, states=[state]), now):
@@ -587,6 +595,12 @@ class EventualReplicator:
                     join_vector(known[stripe], self.store.seen[stripe].values())
                 return True
         return False
+
+    def _can_send(self, stripe: int, now: float) -> bool:
+        """A stripe with a quarantined key needs that key's log records, which earlier formats cannot carry."""
+        return stripe not in self.store.withheld or (
+            self.history is not None and self.store.format >= CHUNKED_SNAPSHOTS and now >= self._history_due_s
+        )
 
     def _send_chunk(
         self, name: str, peer: Peer, export: StripeTransfer, known: list[VersionVector], now: float
@@ -597,8 +611,14 @@ class EventualReplicator:
         peer.transfer = None
         if export.position < self.backlog.first:
             return
-        chunk = export.next()
-        if export.stripe in self.store.withheld:
+        try:
+            chunk = export.next()
+        except Exception as error:  # noqa: BLE001 -- an unreadable history must not hold up the other stripes
+            self._history_due_s = now + HISTORY_RETRY_S
+            if not isinstance(error, BusyError):
+                self.store.report(error, -1, None)
+            return
+        if export.quarantined != self.store.quarantined_keys(export.stripe):
             return
         if not self._send_message(name, peer, Message(0, 0, chunk=chunk), now):
             export.put_back(chunk)

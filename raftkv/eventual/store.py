@@ -498,6 +498,11 @@ class Store:
         self.conflicts.record(Conflict(number, key, b"", "internal error", b"", stamp, stamp))
         return held
 
+    def quarantined_keys(self, stripe: int | None = None) -> list[tuple[int, bytes]]:
+        """Return the database and name of each quarantined key, or of those in one stripe."""
+        found = ((number, key) for number, view in self.views.items() for key in view.quarantined)
+        return [name for name in found if stripe in (None, stripe_of(name[1]))]
+
     def release(self, held: Quarantined) -> None:
         """End the quarantine of a key, because it has been restored from a peer or deleted."""
         del self.views[held.database].quarantined[held.key]

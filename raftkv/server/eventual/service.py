@@ -158,6 +158,7 @@ class EventualDatabases:
         self.store = storage.store
         self.replicator = EventualReplicator(self.store, self._send, self._queue_records, _limits(settings))
         self.replicator.retention.on_stage = self._log_stage
+        self.replicator.history = lambda: storage.history(self._records)
         self.runner = EventualRunner(self.store, self.replicator.publish, strict=settings.eventual_strict)
         self.runner.defer = lambda result, *rest: result if long_reads.is_child else machine.runner.defer(result, *rest)
         self._reader = EventualReader(self.runner, long_reads, account, self._context, self._defer_if_large)

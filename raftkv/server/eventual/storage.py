@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from persistence.errors import CorruptionError
 from persistence.files import Files
@@ -16,10 +17,11 @@ from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
 from raftkv.config import Settings
 from raftkv.consensus.snapshots.fork import ForkedWriter
-from raftkv.errors import RaftKVError
-from raftkv.eventual.chunks import read_rows
-from raftkv.eventual.disk_format import CELLS, CHUNKED_SNAPSHOTS, dump
-from raftkv.eventual.key_logs import extract
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.eventual.chunks import KeyLog, read_rows
+from raftkv.eventual.disk_format import CELLS, CHUNKED_SNAPSHOTS, dump, encode_entry, entry_records, snapshot_records
+from raftkv.eventual.key_logs import History, extract
+from raftkv.eventual.merging import Record
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import REPLICA_BYTES
@@ -29,6 +31,7 @@ from raftkv.server.telemetry import internal_errors, logs
 SALT_BYTES: Final = 8
 KEY_BYTES_LOGGED: Final = 256
 _log: Final = logs.get_logger("raftkv.server")
+_Item = TypeVar("_Item")
 
 
 @dataclass(slots=True)
@@ -82,11 +85,32 @@ class EventualStorage:
         return False
 
     def _dump(self) -> Iterator[bytes]:
-        if not self.store.withheld:
+        if not (keys := self.store.quarantined_keys()):
             return dump(self.store)
-        snapshots, index = self.snapshots, self.snapshot_index
-        previous = read_content(snapshots.files, snapshots.paths()[index]) if index else None
-        return dump(self.store, extract(self.store, previous, self._new_entries()))
+        return dump(self.store, filter(None, extract(keys, self._history(self._new_entries()), {})))
+
+    def history(self, unwritten: list[bytes]) -> History:
+        """Return what is logged now, and then the records ``unwritten``. It is read later, while the log grows."""
+        index, last = self.snapshot_index, encode_entry(unwritten)
+
+        def until_compacted(items: Iterable[_Item]) -> Iterator[_Item]:
+            remaining = iter(items)
+            while self.snapshot_index == index:
+                if (item := next(remaining, None)) is None:
+                    return
+                yield item
+            raise BusyError("a snapshot has replaced the log")
+
+        entries = (self.log.entry(at)[0] for at in range(index + 1, self.log.last_index + 1))
+        snapshot, log = self._history(chain(entries, [last]))
+        return until_compacted(snapshot), until_compacted(log)
+
+    def _history(self, entries: Iterable[bytes]) -> History:
+        return self._snapshot_records(), chain.from_iterable(map(entry_records, entries))
+
+    def _snapshot_records(self) -> Iterator[Record | KeyLog]:
+        if index := self.snapshot_index:
+            yield from snapshot_records(self.store, read_content(self.snapshots.files, self.snapshots.paths()[index]))
 
     def _new_entries(self) -> Iterator[bytes]:
         """Yield the entries that the pending snapshot adds. A forked child cannot use the open log for that."""

@@ -1,4 +1,4 @@
-"""Snapshots of a real node that has a quarantined key."""
+"""Snapshots and full syncs of a real node that has a quarantined key."""
 
 import os
 
@@ -35,3 +35,23 @@ def test_snapshots_go_on_and_keep_the_acknowledged_writes(make_cluster):
     cluster.start(0)
     wait_served(cluster)
     assert set(client.smembers("unloggable")) == {"acknowledged"}
+
+
+def test_a_member_that_was_down_gets_the_stripe_of_a_quarantined_key(make_cluster):
+    cluster = make_cluster(2, start=False, eventual="1", pending_drain_threshold=10)
+    cluster.patches[0] = Patch.of(bugs.break_eventual_keys)
+    cluster.start(0)
+    cluster.start(1)
+    wait_served(cluster)
+    one, two = clients(cluster)
+    cluster.kill(1)
+    names = [f"{{unloggable}}{number}" for number in range(50)]
+    for name in names:
+        one.set(name, 1)
+    with pytest.raises(redis.ResponseError, match="internal error"):
+        one.sadd("unloggable", "refused")
+    with pytest.raises(redis.ResponseError, match="could be incomplete"):
+        one.dbsize()
+    cluster.start(1)
+    wait_served(cluster)
+    cluster.wait_until(lambda: two.exists(*names) == len(names), "the other keys of the stripe")
