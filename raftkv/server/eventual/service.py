@@ -303,7 +303,7 @@ class EventualDatabases:
             # A leader of an earlier release would leave gaps, and a node that is no member does not know its peers.
             if self._archiver is not None and self.store.format >= CHUNKED_SNAPSHOTS and not self._fence.refusal():
                 self._archiver.step(now)
-        if self._records and self.store.withheld:  # a snapshot takes the writes to quarantined keys from the log
+        if self._records:  # or a snapshot could end within a full sync, or lack writes to quarantined keys
             self._write()
         with suppress(LogFailedError):  # the log's thread reports it
             if self._storage.maintain(self._settings.snapshot_log_bytes):
