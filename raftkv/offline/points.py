@@ -106,6 +106,8 @@ class RestoredState:
     """The eventual databases of a stopped node or a backup. :mod:`.eventual_restore` adds those of an archive."""
     moved_operations: list[bytes] = field(default_factory=list)
     """The eventual keys of the moves that the restore has finished."""
+    older_slots: int = 0
+    """How many slots of a shard come from older sources, which supply no eventual keys."""
     eventual_id: str = ""
     """Identifies the backup that the eventual databases came from, or their time in an archive."""
     eventual_ms: int = 0

@@ -77,6 +77,7 @@ def load_part(folder: str | Path, part: Part, files: Files | None = None) -> Res
         if older.machine.keyspace.placement.rules != machine.keyspace.placement.rules:
             raise RaftKVError(f"{fallback.source} has other placement rules than {part.source}; use another backup")
         for first, last in fallback.slots:
+            point.older_slots += last + 1 - first
             drop_slots(machine, range(first, last + 1))
             records = []
             for data in pack_slots(older.machine, first, last):
@@ -124,6 +125,8 @@ def settle_eventual(point: RestoredState) -> str:
         return ""
     for operation in point.moved_operations:
         store.receive(decode_operation(operation))
+    if point.older_slots and state.directory.by_slot:
+        return f"{point.older_slots:,} slot(s) come from older sources, without their eventual keys"
     count = 0
     for number in store.views.keys() & state.directory.by_slot:
         states = state.eventual_states(number)

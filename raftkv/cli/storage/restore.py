@@ -29,9 +29,7 @@ if TYPE_CHECKING:
     from raftkv.offline.restore import RestoreResult
 
 EXIT_REFUSED: Final = 2
-INCOMPLETE: Final = (
-    "warning: this restore is INCOMPLETE and may lack acknowledged writes; --strict refuses such a restore"
-)
+INCOMPLETE: Final = "warning: this restore is INCOMPLETE, and may lack acknowledged writes"
 
 
 def restore(

@@ -3,15 +3,17 @@
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.errors import RaftKVError
+from raftkv.eventual.store import Store
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.offline import restore_shard
 from raftkv.offline.manifest import Manifest, OwnershipError, assemble, candidate, encode_manifest, read_manifest
 from raftkv.offline.points import RestoredState
-from raftkv.offline.restore_shard import load_part, new_directory, settle
+from raftkv.offline.restore_shard import load_part, new_directory, settle, settle_eventual
 from tests.unit.machine.shard_machines import SLOT, ShardMachine
 
 LAYOUT = {0: {"n1": "h:1"}, 1: {"n2": "h:2"}}
@@ -121,4 +123,7 @@ def test_an_older_source_supplies_only_the_slots_without_a_newer_copy(history, m
         shard.machine = point.machine
         shard.restart()
         found += [reply for reply in shard.run("GET a", "GET b") if reply != "WRONGSHARD"]
+        state, point.eventual = point.machine.shards, Store(bytes(6), int)
+        state.directory = replace(state.directory, eventual=(1,), spread=(1,))
+        assert ("without their eventual keys" in settle_eventual(point)) == any(item.slots for item in part.older)
     assert sorted(found) == [b"later", expected]
