@@ -182,9 +182,9 @@ def read_rows(
 
     ``only`` selects one key of one database. A key that cannot be read is quarantined.
     """
-    for number in list(store.views) if only is None else only[:1]:
+    for number in list(store.views) if only is None else [only[0]]:
         view = store.views[number]
-        for key in list(view.entries[stripe]) if only is None else only[1:]:
+        for key in list(view.entries[stripe]) if only is None else [only[1]]:
             mark = view.entries[stripe].get(key)
             try:
                 if type(mark) is bytes and len(mark) == STAMP_BYTES:

@@ -114,7 +114,8 @@ def extract(keys: Iterable[tuple[int, bytes]], history: History, known: VersionV
     for database, key in keys:
         collectors[stripe_of(key)].append(_Collector(database, key, known))
     searched = 0
-    for in_snapshot, records in ((True, history[0]), (False, history[1])):
+    parts: dict[bool, Iterable[Record | KeyLog]] = {True: history[0], False: history[1]}
+    for in_snapshot, records in parts.items():
         for record in records:
             stripe = record.target_stripe if isinstance(record, Operation) else record.stripe
             for collector in collectors.get(stripe, ()):

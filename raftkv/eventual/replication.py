@@ -585,7 +585,7 @@ class EventualReplicator:
                 del peer.full_sync[stripe]
             elif self._can_send(stripe, now) and self.store.format >= CHUNKED:
                 keys = self.store.quarantined_keys(stripe)
-                logs = extract(keys, self.history(), dict(known[stripe])) if keys and self.history else ()
+                logs = extract(keys, self.history(), dict(known[stripe])) if keys and self.history else iter(())
                 export = StripeTransfer(self.store, self.backlog, stripe, self.limits.chunk_cells, logs)
                 self._send_chunk(name, peer, export, known, now)
                 return True

@@ -107,7 +107,7 @@ def _fit(candidates: Sequence[Candidate]) -> bool:
 def with_eventual_time(manifest: Manifest, sources: Sequence[str], storage: Storage) -> Manifest:
     """Add the time that the sources ask for. An entry cannot stand for it, because eventual writes make none."""
     archives = [found for source in sources if is_archive((found := split_source(source, storage))[0], storage)]
-    ends = []
+    ends: list[int] = []
     for path, _ in archives:
         with translate_errors(path):
             ends += filter(None, [EventualArchive(path, storage).last_ms])
