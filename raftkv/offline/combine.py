@@ -7,8 +7,6 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from persistence.files import Files, join
 from persistence.storage import Storage, is_directory, relative, resolve
 from raftkv.errors import RaftKVError
@@ -17,6 +15,7 @@ from raftkv.offline.backup import format_timestamp, translate_errors
 from raftkv.offline.cuts import Trace, latest_consistent
 from raftkv.offline.eventual_archive import EventualArchive
 from raftkv.offline.manifest import (
+    FORMAT_VERSION,
     MANIFEST,
     Candidate,
     Manifest,
@@ -113,7 +112,8 @@ def with_eventual_time(manifest: Manifest, sources: Sequence[str], storage: Stor
             ends += filter(None, [EventualArchive(path, storage).last_ms])
     if not ends or any(target.index is not None for _, target in archives):
         return manifest
-    return replace(manifest, eventual_ms=max(target.stamp_ms or 0 for _, target in archives) or min(ends))
+    time_ms = max(target.stamp_ms or 0 for _, target in archives) or min(ends)
+    return Manifest(FORMAT_VERSION, manifest.shards, time_ms)
 
 
 def omissions_of(folder: str, manifest: Manifest, storage: Storage) -> list[str]:

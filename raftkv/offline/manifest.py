@@ -37,7 +37,8 @@ from raftkv.store.slots import SLOTS
 
 MANIFEST: Final = "manifest.json"
 SHARD_FILE: Final = re.compile(r"shard-\d+\.backup", re.ASCII)
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
+"""Only a manifest with ``eventual_ms`` needs it."""
 _CHECKSUM_VERSION: Final = 3
 _RANGES_SHOWN: Final = 5
 
@@ -168,7 +169,7 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
         )
         for number, at in newest.items()
     ]
-    return Manifest(FORMAT_VERSION, tuple(parts)), lost
+    return Manifest(_CHECKSUM_VERSION, tuple(parts)), lost
 
 
 def _cut(candidates: Sequence[Candidate]) -> dict[int, Progress]:

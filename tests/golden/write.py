@@ -1268,7 +1268,7 @@ def read_catalog_orders(path: Path) -> Any:
 
 def write_manifest(path: Path) -> None:
     part = manifest.Part(0, "shard-0.backup", "c-0", 70, 2, ((0, 16383),), commits=("0123456789abcdef-7",))
-    path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FORMAT_VERSION, (part,))))
+    path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FORMAT_VERSION, (part,), STAMP_MS)))
 
 
 def read_configuration(path):

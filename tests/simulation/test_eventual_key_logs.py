@@ -11,7 +11,7 @@ from chaos.sim.variants.eventual import DATABASE, KEYS, EventualSimulation, Node
 from persistence.errors import CorruptionError
 from raftkv.eventual import key_logs
 from raftkv.eventual.chunks import KeyLog
-from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS, load, snapshot_records
+from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS, load, replay, snapshot_records
 from raftkv.eventual.operations import decode_operation
 from raftkv.eventual.replication import HISTORY_RETRY_S, EventualReplicator
 from raftkv.offline.eventual import LOG, TERM
@@ -192,6 +192,14 @@ def test_the_first_format_is_still_read():
     sample = Path(__file__).parents[1] / "golden" / "eventual-5-key-log.json"
     load((node := Node(WallClock())).store, [bytes.fromhex(json.loads(sample.read_text())["snapshot"])])
     assert node.run("MGET", "k", "{k}other") == [b"poison", b"kept"]
+
+
+def test_the_first_format_of_a_logged_full_sync_is_still_read():
+    sample = Path(__file__).parents[1] / "golden" / "eventual-5-key-log-sync.json"
+    node = Node(WallClock())
+    for entry in json.loads(sample.read_text())["entries"]:
+        replay(node.store, bytes.fromhex(entry))
+    assert (node.run("GET", "{k}a"), sorted(node.run("SMEMBERS", "k"))) == (b"new", [b"old", b"two"])
 
 
 @pytest.mark.parametrize("seeds", [range(6), in_soak(range(6, 6 + scaled(60)))], ids=str)

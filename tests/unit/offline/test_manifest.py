@@ -86,7 +86,7 @@ def test_sources_and_layouts_that_do_not_fit_are_refused(history):
 
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
-    [(b'"format": 1', b'"format": 4', "upgrade"), (b"16383", b"16382", "one owner"), (b"{", b"\xff", "damaged")],
+    [(b'"format": 1', b'"format": 5', "upgrade"), (b"16383", b"16382", "one owner"), (b"{", b"\xff", "damaged")],
 )
 def test_a_damaged_manifest_without_a_checksum_is_refused(history, tmp_path, old, new, reason):
     manifest, _ = assemble(load(history[0][3], history[1][2])[1])
