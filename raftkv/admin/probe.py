@@ -38,7 +38,8 @@ def serves(address: Address, *, password: str = "", user: str = "", timeout_s: f
     try:
         with Connection(*address, timeout_s=timeout_s) as connection:
             connection.handshake(password=password, user=user)
-            return not isinstance(connection.call("DBSIZE"), ErrorText)
+            reply = connection.call("DBSIZE")
+            return not isinstance(reply, ErrorText) or "is quarantined" in reply  # the other eventual keys are served
     except (OSError, RaftKVError):
         return False
 

@@ -6,6 +6,7 @@ import pytest
 import redis
 
 from chaos.patches import Patch
+from raftkv.admin import probe
 from raftkv.offline.eventual import SNAPSHOTS
 from tests.injected import bugs
 from tests.integration.eventual.nodes import clients, wait_served
@@ -55,3 +56,16 @@ def test_a_member_that_was_down_gets_the_stripe_of_a_quarantined_key(make_cluste
     cluster.start(1)
     wait_served(cluster)
     cluster.wait_until(lambda: two.exists(*names) == len(names), "the other keys of the stripe")
+
+
+def test_a_node_with_a_quarantined_key_in_database_0_counts_as_serving(make_cluster):
+    cluster = make_cluster(1, start=False, eventual="0")
+    cluster.patches[0] = Patch.of(bugs.break_eventual_keys)
+    cluster.start(0)
+    cluster.wait_until(lambda: probe.serves(cluster.members[0].client), "a read")
+    (client,) = clients(cluster, 0)
+    with pytest.raises(redis.ResponseError, match="internal error"):
+        client.sadd("unloggable", "refused")
+    with pytest.raises(redis.ResponseError, match="could be incomplete"):
+        client.dbsize()
+    assert probe.serves(cluster.members[0].client)
