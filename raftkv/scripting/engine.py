@@ -387,6 +387,7 @@ class Engine:
             b"hold_heap": self._hold_heap,
             b"fits": self._fits,
             b"without_folding": without_folding,
+            b"find": partial(self._call_guarded, bytes.find),
             b"evaluate": partial(self._call_guarded, evaluate),
             b"format_unsigned": partial(self._call_guarded, format_unsigned),
         }

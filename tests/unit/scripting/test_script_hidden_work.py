@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from raftkv.commands.scripts.runtime import ScriptRuntime, get_runtime
@@ -174,6 +176,39 @@ def test_the_search_for_one_byte_agrees_with_the_general_one(at: object) -> None
     new, old = Replica(LATEST), Replica(V10)
     for needle in ",.x":
         assert new.eval(script, needle) == old.eval(script, needle)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "('a'):rep(4e6):find(('a'):rep(3e4) .. 'b', 1, true)",
+        "('b'):rep(2e5):find('[' .. ('a'):rep(2e4) .. 'b]*')",
+    ],
+)
+def test_a_search_does_not_first_do_work_that_it_cannot_pay_for(script: str) -> None:
+    """In C, each takes several seconds, and grows with the product of the two lengths."""
+    replica, began = Replica(LATEST), time.process_time()
+    reply = replica.eval(f"return {script}")
+    assert reply is None or is_stopped(reply)
+    assert time.process_time() - began < 1
+
+
+@pytest.mark.parametrize(
+    "search",
+    [
+        *[f"text:find(needle, {at}, true)" for at in (1, 11, 12, -(10**6))],
+        "text:find(needle .. 'z')",
+        "text:find(needle .. 'y')",
+        *[f"text:find('^x*[' .. ('b'):rep(2e3) .. 'a]{quantifier}(.)')" for quantifier in "*+-?"],
+    ],
+)
+def test_the_searches_with_a_long_worst_case_agree_with_version_10(search: str) -> None:
+    start = (
+        "local needle = 'a' .. ('c'):rep(2e4) local text = ('x'):rep(10) .. needle .. ('z'):rep(1e6) .. needle .. 'y'"
+    )
+    new, old = (Replica(version).eval(f"{start} return {{{search}}}") for version in (LATEST, V10))
+    assert new == old != []
+    assert isinstance(new, list)
 
 
 @pytest.mark.parametrize("call", ["SORT big", "SORT_RO big BY x", "LPOS big a", "SUNION none big", "ZDIFF 1 big"])

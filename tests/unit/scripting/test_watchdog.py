@@ -151,9 +151,11 @@ def test_watched_tables_have_the_layout_of_others(count):
 @pytest.mark.parametrize(
     ("fill", "before", "is_watched"),
     [
-        ("for i = 1, 2^18 do t[i] = i end", "", False),
-        ("for i = 1, 2^18 + 1 do t[i] = i end", "", True),
+        ("for i = 1, 2^15 do t[i] = i end", "", False),
+        ("for i = 1, 2^15 + 1 do t[i] = i end", "", True),
         ("local s = ('x'):rep(3e4) for i = 1, 5e4 do t[i] = s end", "", True),
+        ("local s = ('x'):rep(1e3) for i = 1, 3e3 do t[i] = s end", "", False),
+        ("local s = ('x'):rep(1e3) .. '\\0' for i = 1, 3e3 do t[i] = s end", "", True),
         ("for i = 1, 1e4 do t[i] = i end", ", rawequal", True),
     ],
 )
@@ -163,6 +165,18 @@ def test_a_sort_that_could_take_very_long_is_watched(replica, fill, before, is_w
     count = replica.eval(f"local t = {{}} {fill} table.sort(t{before}) return #t")
     instructions_per_item = 1000 * len(checks) / count
     assert (instructions_per_item > 40) == is_watched
+
+
+def test_a_sort_of_huge_strings_is_stopped_between_two_comparisons(monkeypatch):
+    script = "local s, t = ('x'):rep(1e6) .. '\\0', {} for i = 1, 50 do t[i] = s end table.sort(t) return 1"
+    assert read_without_step_hook(monkeypatch, script, limit=1000) == 1
+    assert "at the time limit" in read_without_step_hook(monkeypatch, script, limit=10).message
+
+
+def test_the_keys_of_a_sorted_traversal_are_sorted_under_the_watchdog(monkeypatch):
+    script = "local s, t = ('x'):rep(1e5), {[{}] = 1} for i = 1, 150 do t[i .. '\\0' .. s] = 1 end next(t) return 1"
+    assert read_without_step_hook(monkeypatch, script, limit=10_000) == 1
+    assert "at the time limit" in read_without_step_hook(monkeypatch, script, limit=100).message
 
 
 WORK = "for i = 1, 2e4 do end"

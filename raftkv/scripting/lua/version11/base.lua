@@ -120,7 +120,11 @@ function G.rawset(...)
   return rawset(table, key_to_store(table, key), value)
 end
 
-local sorted_stored_keys, next_stored = sorted_keys, sorted_next
+local sorted_stored_keys, next_stored, sort_in_c = sorted_keys, sorted_next, sort
+local FEW_KEYS = 16
+
+-- The script chooses the keys, so sorting them needs the charges and the precautions of table.sort.
+function sort(keys) (#keys > FEW_KEYS and G.table.sort or sort_in_c)(keys) end
 
 -- Objects come last.
 function sorted_keys(table, current)

@@ -7,31 +7,44 @@ end
 -- ------------------------------------------------------------ sorting
 -- No hook runs while C compares, and some orders make Lua's quicksort quadratic. So a Lua function makes the comparisons
 -- of a list whose worst case is above that of SORT_ITEMS_MAX numbers.
-local SORT_ITEMS_MAX, ITEM_STEPS, FEW_ITEMS = 2 ^ 18, 7, 16
+local SORT_ITEMS_MAX, ITEM_STEPS, FEW_ITEMS = 2 ^ 15, 7, 16
 local LESS_STEPS = 4 -- the part of ITEM_STEPS that `less` pays by its instructions
-local library = core.environment["(library)"]
+local ZERO_STEPS = 4 -- Lua compares strings piece by piece, with several calls for each zero byte
+local HUGE_BYTES = 2 ^ 16 -- for such strings, the next call of the hook could come too late
+local library, find = core.environment["(library)"], string.find
 
 local function less(left, right) return left < right end
+
+local function less_in_time(left, right)
+  core.answer(core.host.check_time())
+  return left < right
+end
 
 function Table.sort(...)
   local list, before = ...
   if type(list) ~= "table" or #list < 2 then return sort(...) end
-  local bytes = 0
+  local bytes, zeros, compare = 0, 0, less
   for at = 1, before and 0 or #list do
     local value = rawget(list, at)
-    if type(value) == "string" then bytes = bytes + #value + 512 end
+    if type(value) == "string" then
+      bytes = bytes + #value + 512
+      if find(value, "\0", 1, true) then
+        zeros = zeros + #value -- at most
+        if #value > HUGE_BYTES then compare = less_in_time end
+      end
+    end
   end
   local steps = #list * ITEM_STEPS + bytes / 128
-  local is_long = before == nil and #list * steps > SORT_ITEMS_MAX ^ 2 * ITEM_STEPS
+  local is_long = before == nil and #list * (steps + zeros * ZERO_STEPS) > SORT_ITEMS_MAX ^ 2 * ITEM_STEPS
   spend((is_long and steps - #list * LESS_STEPS or steps) * floor(log(#list) * 1.5 + 0.5))
-  if is_long then return sort(list, less) end
+  if is_long then return sort(list, compare) end
   if not library[before] or #list <= FEW_ITEMS then return sort(...) end
   return sort(list, function(left, right) return (before(left, right)) end) -- it may be a C function
 end
 
 -- ------------------------------------------------------------ arguments that C converts to integers
 local integer_argument, integer_arguments = core.integer_argument, core.integer_arguments
-local tonumber, unpack, char, find, gsub = tonumber, unpack, string.char, string.find, string.gsub
+local tonumber, unpack, char, gsub = tonumber, unpack, string.char, string.gsub
 
 function String.byte(...)
   local text, first, last = ...
