@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from chaos.cluster import wait_until
+from raftkv.admin.connection import Connection
 from raftkv.cli.app import app
 from raftkv.cli.rollback.branch import RollbackBranch
 from raftkv.client import RaftKV
@@ -220,6 +221,71 @@ def test_the_writes_of_others_are_neither_merged_nor_dropped(shared_cluster, db,
         assert "was not dropped" in done.stderr
         assert (other.llen("queue"), db.llen("queue"), db.get("app:a")) == (1, 0, b"bad")
     db.branch_drop(db.branch_list()[0].name)
+
+
+def write_to_branch_before(monkeypatch, cluster, command, write):
+    """Have another client write to the tool's branch, in database 7, just before the tool first sends ``command``."""
+    send, writes = Connection.send, [write]
+
+    def write_first(connection, data):
+        if command.encode() in data and writes:
+            with RaftKV(cluster.addresses, db=7) as other:
+                other.execute(*writes.pop().split())
+        send(connection, data)
+
+    monkeypatch.setattr(Connection, "send", write_first)
+
+
+def damage(db):
+    """Return the arguments that undo a change and an addition."""
+    db.set("app:a", "good")
+    good = db.token()
+    db.mset({"app:a": "bad", "app:new": "bad"})
+    return "--to-index", good, "--prefix", "app:", "--branch-db", 7, "--apply"
+
+
+@pytest.mark.parametrize("write", ["SET app:a other", "DEL app:a", "EXPIRE app:a 9999", "SET app:new other"])
+def test_a_write_to_one_of_the_tools_keys_is_not_merged(shared_cluster, db, monkeypatch, write):
+    options = damage(db)
+    write_to_branch_before(monkeypatch, shared_cluster, "BRANCH.DIFF", write)
+    done = rollback(shared_cluster, *options, code=1)
+    assert f"written the key '{write.split()[1]}'" in done.stderr
+    assert db.mget("app:a", "app:new") == [b"bad", b"bad"]
+    db.branch_drop(db.branch_list()[0].name)
+
+
+def test_a_write_is_not_taken_for_the_tools_own(shared_cluster, db, monkeypatch):
+    options = damage(db)
+    write_to_branch_before(monkeypatch, shared_cluster, "PEXPIRETIME", "SET app:a other")
+    rollback(shared_cluster, *options)
+    assert db.mget("app:a", "app:new") == [b"good", None]
+
+
+@pytest.mark.parametrize("write", ["SET app:a other", "SET queue job"])
+def test_a_write_after_the_last_check_is_reported(shared_cluster, db, monkeypatch, write):
+    options = damage(db)
+    write_to_branch_before(monkeypatch, shared_cluster, "BRANCH.MERGE", write)
+    done = rollback(shared_cluster, *options, code=1)
+    assert "another client" in done.stderr
+    assert "The rollback was applied" in done.stderr
+    db.branch_drop(db.branch_list()[0].name)
+
+
+def test_expiry_in_the_branch_is_no_write_of_another_client(shared_cluster, db, monkeypatch):
+    db.set("app:a", "good", px=3000)
+    db.hset("app:hash", mapping={"stays": 1, "goes": 2})
+    db.execute("HPEXPIRE", "app:hash", 3000, "FIELDS", 1, "goes")
+    db.set("clock", 1, px=3001)
+    good, merge = db.token(), RollbackBranch.merge
+    db.delete("app:a", "app:hash")
+
+    def merge_late(*args):
+        wait_until(lambda: not db.exists("clock"), "the deadlines")
+        merge(*args)
+
+    monkeypatch.setattr(RollbackBranch, "merge", merge_late)
+    rollback(shared_cluster, "--to-index", good, "--prefix", "app:", "--apply")
+    assert (db.get("app:a"), db.hkeys("app:hash")) == (None, [b"stays"])
 
 
 def test_a_preview_drops_its_branch_at_cluster_version_9(make_cluster):
