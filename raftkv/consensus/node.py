@@ -62,6 +62,8 @@ ReadIndex rounds. Otherwise a member ticks at most once per heartbeat interval (
 """
 SHARED_WAKE_UP_SLACK_S: Final = 0.005
 """How long a resting leader's timer waits for another timer of the same period, which drifts."""
+FOUNDING_WAIT_S: Final = 5.0
+"""How long after its start an empty node waits for the other founders, before a majority is enough."""
 UNKNOWN_PEER: Final = PeerInfo()
 
 
@@ -85,7 +87,7 @@ class RaftNode:
     """The write failure of another log on this node, if that caused the halt."""
     on_log_failed: Callable[[Exception], None] | None = None
     """Called once, after the replica has stopped because its log cannot be written."""
-    _reported_attempt = 0.0
+    _reported_attempt = _founding_due = 0.0
     _tick_scheduled = _has_round_timer = _is_idle = _stopped = False
 
     def __init__(
@@ -186,6 +188,7 @@ class RaftNode:
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
         self.replica.placement.understands = lambda peer: self._has(PLACEMENT, peer)
+        self.replica.election.needs_all_voters = lambda: membership.awaits_founders() or self._may_miss_survivor()
         self.replica.election.restart.understands = lambda peer: self._has(RESTRICTED_VOTES, peer)
         self.replica.apply_recovery.is_connected = self.links.connected
         self.replica.apply_recovery.understands = lambda peer: self.supports(peer, REPAIR)
@@ -214,6 +217,7 @@ class RaftNode:
             loop.call_soon_threadsafe(self._tick)
 
         self._log.start_committer(durable, failed)
+        self._founding_due = self._clock.monotonic() + FOUNDING_WAIT_S
         self.replica.tick()
         await self.links.start(*self._listen)
         self.replica.campaign_if_alone()
@@ -603,11 +607,22 @@ class RaftNode:
             return ""
         return zone_warning({voter: placement.zone_of(voter) for voter in self.replica.core.voters})
 
+    def _missing_founders(self) -> list[str]:
+        return [peer for peer in self.replica.core.peers if not self.links.connected(peer)]
+
+    def _may_miss_survivor(self) -> bool:
+        """Return whether this node is empty, and a founder that is still starting may hold the cluster's data."""
+        if self._log.last_term or not (missing := self._missing_founders()):
+            return False
+        return self._clock.monotonic() < self._founding_due or not self.links.loading.isdisjoint(missing)
+
     def _bootstrapping(self) -> str:
         replica = self.replica
-        if not replica.membership.awaits_founders() or replica.leader_id or replica.core.halted:
+        if replica.leader_id or replica.core.halted:
             return ""
-        missing = ", ".join(peer for peer in replica.core.peers if not self.links.connected(peer))
+        if not self._log.last_term and (loading := self.links.loading.intersection(replica.core.peers)):
+            return f"this node has no data, and waits until {', '.join(sorted(loading))} has loaded its own"
+        missing = ", ".join(self._missing_founders()) if replica.membership.awaits_founders() else ""
         return missing and (
             f"this node has no data, and a new cluster needs every founder (bootstrap = all): start {missing}. "
             "If the cluster had data, see the quorum loss runbook"

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -24,6 +25,7 @@ from persistence.directory import DataDirectory, to_directory_error
 from persistence.errors import PersistenceError
 from raftkv.config import Settings
 from raftkv.consensus.membership.incarnation import dated_disk_id
+from raftkv.consensus.transport.loading import announce_loading
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.fast import use_slabs
 from raftkv.server.access import AccessControl, load_bootstrap_users
@@ -128,7 +130,9 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         api = await _start_api(settings, api_server)
         if grpc is not None:
             await grpc.start()
-        found = await _recover(settings, directory, clock, metrics, progress, stop)
+        peer_address = split_address(settings.peer_listen)
+        async with nullcontext() if directory.created else announce_loading(tls.peer_connector(), *peer_address):
+            found = await _recover(settings, directory, clock, metrics, progress, stop)
         if found is None:
             return EXIT_STOPPED
         return await _run_node(

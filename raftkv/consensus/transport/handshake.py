@@ -50,6 +50,10 @@ class NotAdmittedError(HandshakeError):
         return self.verdict == REPAIRING
 
 
+class PeerLoadingError(ConnectionRefusedError):
+    """The peer has started again, and accepts no connections until it has loaded its data."""
+
+
 def versions_of(hello: dict[str, Any]) -> tuple[int, int]:
     """Return the highest cluster version that a peer supports, and the highest that it allows the cluster to use."""
     version, limit, flags = map(hello.get, ("supports", "limit", "speaks"))
@@ -68,7 +72,7 @@ def pack_message(value: dict[str, Any]) -> bytes:
 async def read_message(
     reader: asyncio.StreamReader, *, proven: bool = False, with_proof: bool = False
 ) -> dict[str, Any]:
-    """Read one JSON handshake message. Raises HandshakeError if the message reports an error.
+    """Read one JSON handshake message. Raises HandshakeError or PeerLoadingError if the message reports an error.
 
     If ``with_proof`` is set and the error message includes a proof of the shared secret, return the message instead, so
     that the caller can verify the proof.
@@ -88,6 +92,8 @@ async def read_message(
     if not isinstance(value, dict):
         msg = "handshake message is not an object"
         raise HandshakeError(msg)
+    if value.get("loading") is True:
+        raise PeerLoadingError(str(value.get("error")))
     if "error" in value and not (with_proof and "proof" in value):
         raise HandshakeError(str(value["error"]), str(value.get("refusal", "")) if proven else "")
     return value

@@ -36,6 +36,7 @@ from raftkv.consensus.transport.handshake import (
     V3_FLAGS,
     HandshakeError,
     NotAdmittedError,
+    PeerLoadingError,
     pack_message,
     read_message,
     versions_of,
@@ -199,6 +200,8 @@ class Links:
         self._inbound: dict[str, tuple[str, _InboundProtocol, asyncio.StreamWriter]] = {}
         self._refusals: dict[str, int] = {}
         """The number of consecutive refused connection attempts per peer."""
+        self.loading: set[str] = set()
+        """The peers that have said that they are loading their data, and have not accepted a connection since."""
         self._dialled_in: dict[str, asyncio.Event] = {}
         """Events that are set when a peer dials this node."""
         self._diallers: dict[str, tuple[str, asyncio.Task[None]]] = {}
@@ -397,6 +400,7 @@ class Links:
             delay, last = REDIAL_MIN_S, ""
             self._out[peer] = link
             self._refusals.pop(peer, None)
+            self.loading.discard(peer)
             self.on_link(peer, True)
             try:
                 await self._ping_until_closed(peer, link)
@@ -423,7 +427,9 @@ class Links:
         """Record and log a failed dial, unless its error text equals ``last``. Return the error text."""
         self._refusals[peer] = self._refusals.get(peer, 0) + 1 if isinstance(error, ConnectionRefusedError) else 0
         log, text = self.report.info, f"{type(error).__name__}: {error}"
-        if isinstance(error, HandshakeError):
+        if isinstance(error, PeerLoadingError):
+            self.loading.add(peer)
+        elif isinstance(error, HandshakeError):
             if error.refusal:
                 self.admission.on_refused(peer, error.refusal)
             log, text = log if error.is_transient else self.report.warning, error.message

@@ -8,8 +8,10 @@ from shutil import rmtree
 
 import pytest
 
+from chaos.patches import Patch
 from raftkv.versions import V9
 from tests.forks import FORKS
+from tests.injected import faults, founding
 
 
 def field(cluster, node, name):
@@ -123,6 +125,30 @@ def test_wiped_founders_wait_for_the_survivor_and_remember_its_refusal(make_clus
     cluster.kill(0, 1, 2)
     cluster.start(1)
     wait_until(lambda: "n1 knows this node with another" in field(cluster, 1, "halted"), "it stays halted")
+
+
+@pytest.mark.parametrize("survivor", ["loading", "late"])
+def test_wiped_founders_wait_for_a_survivor_that_is_starting(cluster, wait_until, tmp_path, survivor):
+    call(cluster, 0, "SAVE")
+    lose_majority(cluster)
+    gate, mark = tmp_path / "gate", tmp_path / "pre-votes"
+    if survivor == "loading":
+        cluster.start_patched(0, Patch.of(faults.hold_recovery, str(gate)))
+        wait_until(lambda: "recovering phase=snapshot" in cluster.log(0, 1), "the survivor is loading")
+    for node in (1, 2):
+        patch = Patch.of(founding.wait_for_founders, 0 if survivor == "loading" else 600)
+        cluster.start_patched(node, patch + Patch.of(founding.count_pre_votes, str(mark)))
+    wait_until(
+        lambda: (mark.exists() and mark.stat().st_size >= 3) or field(cluster, 1, "leader_id"), "three pre-votes"
+    )
+    assert [field(cluster, node, "term") for node in (1, 2)] == ["0", "0"]
+    if survivor == "loading":
+        assert "waits until n1 has loaded" in field(cluster, 1, "bootstrapping")
+        gate.touch()
+    else:
+        cluster.start(0)
+    for node in (1, 2):
+        wait_until(lambda node=node: "knows this node with another" in field(cluster, node, "halted"), "it is refused")
 
 
 def test_a_cluster_that_is_founded_again_leaves_the_archive_alone(make_cluster, wait_until, tmp_path):
