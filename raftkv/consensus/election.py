@@ -28,6 +28,10 @@ from raftkv.consensus.transport.messages import PreVote, RequestVote, RestartedV
 
 BETTER_LOG_WAITS: Final = 3
 """A candidate that has seen a better log waits this many times as long for absent voters, so that the other one wins."""
+TERM_JUMP: Final = 1 << 16
+"""A term that must be new exceeds the clock, in microseconds, and the current term by one to two times this. Such terms
+are below 2**53, and so exact in JSON, until the year 2255.
+"""
 
 
 class ElectionGuard:
@@ -37,7 +41,7 @@ class ElectionGuard:
         self._core = core
         self._contact = self._silent_since = core.monotonic() if core.log.last_index else -1e9
         self._deadline: float | None = None
-        self._timeout_s = self._random_timeout_s()
+        self._draw_timeout()
         self._pre_vote_term = 0
         self.restart = RestartGuard(core)
         self._pre_votes: dict[str, Grant] = {}
@@ -88,16 +92,16 @@ class ElectionGuard:
 
     def restart_timer(self) -> None:
         """Restart the election timer with a new random timeout."""
-        self._timeout_s = self._random_timeout_s()
+        self._draw_timeout()
         self._deadline = self._core.monotonic() + self._timeout_s
 
     def expire_timer(self) -> None:
         """Start a pre-vote at the next tick."""
         self._deadline = self._core.monotonic()
 
-    def _random_timeout_s(self) -> float:
-        timing = self._core.timing
-        return timing.election_min_s + (timing.election_max_s - timing.election_min_s) * self._core.rng.random()
+    def _draw_timeout(self) -> None:
+        timing, self._random = self._core.timing, self._core.rng.random()
+        self._timeout_s = timing.election_min_s + (timing.election_max_s - timing.election_min_s) * self._random
 
     @property
     def deadline(self) -> float:
@@ -204,8 +208,9 @@ class ElectionGuard:
         return core.monotonic() - self._majority_since >= waits * core.timing.restart_wait_s
 
     def _skip_forgotten_terms(self) -> None:
-        if self._core.timing.restart_wait_s:
-            self.adopt_term(self._core.node_id, self._core.wall_ms())  # a node can start twice within a second
+        core = self._core
+        if core.timing.restart_wait_s:
+            self.adopt_term(core.node_id, max(core.term, 1000 * core.wall_ms()) + int(TERM_JUMP * (1 + self._random)))
 
     def _campaign(self) -> None:
         """Make pysyncobj start an election at its next tick, by delivering a ``timeout_now`` message to it."""

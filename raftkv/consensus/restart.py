@@ -15,7 +15,8 @@ An old copy of a whole disk shows no sign of loss, so the third rule can fork th
 gives the absent voters time to win by the second rule. That rule can fork it too, since a learner, or a member that joined
 after the copies were taken, may hold later entries. So without the first rule, a candidate takes its term from the clock.
 That exceeds the terms which the copies have forgotten, so index and term still identify an entry, and no member of one
-history can mistake the entries of the other for its own.
+history can mistake the entries of the other for its own. The clock may have gone back with the disk, or may be behind a
+term that a wrong clock has set. So the candidate also skips a random number of terms.
 """
 
 from __future__ import annotations

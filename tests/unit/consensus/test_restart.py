@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
 from raftkv.consensus.appends import AppendGuard
-from raftkv.consensus.election import BETTER_LOG_WAITS, ElectionGuard
+from raftkv.consensus.election import BETTER_LOG_WAITS, TERM_JUMP, ElectionGuard
 from raftkv.consensus.transport.messages import AppendEntries, PreVote, PreVoteGranted, RestartedVote, Vote
 from tests.unit.consensus.fake_core import TIMING, WALL_MS, FakeCore
 
@@ -84,7 +85,19 @@ def test_no_election_waits_for_a_voter_that_is_back_without_its_data():
 def test_a_restart_of_all_voters_does_not_wait_but_skips_the_terms_that_other_members_may_have_seen(voters):
     member = Member("restarted", voters)
     assert member.campaigns(*member.core.peers)
-    assert member.delivered[0][1]["term"] == WALL_MS
+    assert TERM_JUMP <= member.delivered[0][1]["term"] - 1000 * WALL_MS < 2 * TERM_JUMP
+
+
+@pytest.mark.parametrize("wall_ms", [WALL_MS, 0], ids=["the clock went back too", "the term is ahead of the clock"])
+def test_starts_from_the_same_copy_take_different_terms_whatever_the_clock_says(wall_ms):
+    terms = []
+    for seed in range(10):
+        member = Member("restarted", 1)
+        member.core.wall_ms, member.core.rng = lambda: wall_ms, Random(seed)
+        assert member.campaigns()
+        terms.append(member.delivered[0][1]["term"])
+    assert len(set(terms)) == len(terms)
+    assert TERM + TERM_JUMP <= min(terms) <= max(terms) < 2**53
 
 
 @pytest.mark.parametrize(("other_index", "waits_s"), [(2, 2), (9, 2 * BETTER_LOG_WAITS)])
@@ -93,7 +106,7 @@ def test_restarted_voters_wait_for_an_absent_one_and_then_take_the_term_from_the
     member.now += 1
     member.election.on_pre_vote("n3", PreVote(TERM + 1, other_index, TERM - 1))
     assert [member.campaigns("n2") for _ in range(waits_s + 1)] == [False] * waits_s + [True]
-    assert member.delivered[0][1]["term"] == WALL_MS
+    assert TERM_JUMP <= member.delivered[0][1]["term"] - 1000 * WALL_MS < 2 * TERM_JUMP
 
 
 def test_a_waiting_election_names_the_absent_voter_once():
