@@ -78,7 +78,8 @@ def _parameters(alias: str, *, retries: bool) -> list[inspect.Parameter]:
     ]
 
 
-def _is_flag(context: typer.Context, name: str) -> bool:
+def is_flag(context: typer.Context, name: str) -> bool:
+    """Return whether the parameter was given on the command line."""
     source = context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 
@@ -99,9 +100,9 @@ def _host_and_port(context: typer.Context, alias: str, address: str, host: str, 
         if address and alias:  # a malformed --to or --from has always had exit code 1
             _fail(context, str(error))
         raise typer.BadParameter(str(error), param_hint="--address" if address else "--host") from None
-    if not _is_flag(context, "node_port"):
+    if not is_flag(context, "node_port"):
         return host, own_port
-    if _is_flag(context, "node_host") and own_port != port:
+    if is_flag(context, "node_host") and own_port != port:
         raise typer.BadParameter(f"--host specifies port {own_port}, not {port}", param_hint="--port")
     return host, port
 

@@ -20,6 +20,7 @@ import typer
 
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.failures import fail
+from raftkv.cli.options import is_flag
 from raftkv.errors import RaftKVError
 from raftkv.util.clock import SystemClock
 
@@ -32,6 +33,11 @@ EXIT_NOT_DONE: Final = 1
 EXIT_REFUSED: Final = 2
 
 POD_ADVICE: Final = ". A pod stops its server in maintenance mode: see docs/runbooks/quorum-loss.md"
+NOT_A_SHARD: Final = (
+    "--address names another shard, but this directory is not of a shard. If the cluster has shards, its data is from "
+    "before the first raftkv shards add, and would bring back slots that have moved: use a newer survivor, or recover the "
+    "whole cluster (docs/runbooks/quorum-loss.md). If the cluster has none, leave out --address. Nothing was changed"
+)
 SURVIVOR_ADVICE: Final = (
     "If quorum is permanently lost: stop all survivors, run this on each, and compare the first line.\n"
     "Choose the highest last term, then the highest last index (as in an election).\n"
@@ -43,6 +49,7 @@ SURVIVOR_ADVICE: Final = (
 
 
 def recover(
+    context: typer.Context,
     endpoint: Endpoint,
     data: Annotated[Path, typer.Option("--data", help="Data directory of the node, which must be stopped.")],
     force_new_cluster: Annotated[
@@ -85,6 +92,8 @@ def recover(
             if not force_new_cluster:
                 raise typer.Exit(_show(node.report, data, as_json=as_json))
             node.check_recoverable(even_if_not_a_member=even_if_not_a_member)
+            if node.shard is None and any(is_flag(context, f"node_{name}") for name in ("address", "host", "port")):
+                _refuse(NOT_A_SHARD)
             new_id = node.new_cluster_id(cluster_id, secrets.token_hex(8))
             echo = _to_stderr if as_json else print
             survivor = Survivor(node.shard, node.report.node_id, new_id, secrets.token_hex(16)) if node.shard else None

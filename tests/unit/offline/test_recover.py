@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -598,6 +599,14 @@ def test_without_a_confirmation_nothing_is_done(data):
     assert done.returncode == 2
     assert "--yes-i-accept-data-loss" in done.stderr
     assert "Nothing was changed" in done.stderr
+    assert json.loads(raftkv("--data", data, "--json").stdout)["last_index"] == 8
+
+
+def test_a_survivor_from_before_the_first_shard_is_not_recovered_as_a_shard(data):
+    with socket.create_server(("127.0.0.1", 0)) as other_shard:
+        address = f"127.0.0.1:{other_shard.getsockname()[1]}"
+        done = raftkv("--data", data, "--force-new-cluster", "--yes-i-accept-data-loss", "--address", address)
+    assert (done.returncode, "before the first raftkv shards add" in done.stderr) == (2, True)
     assert json.loads(raftkv("--data", data, "--json").stdout)["last_index"] == 8
 
 
