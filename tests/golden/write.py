@@ -1184,6 +1184,28 @@ def read_progress(path: Path) -> Any:
     return {"finished": progress.finished, "interrupted": progress.interrupted(), "promise": progress.promise._asdict()}
 
 
+BOOT_ID = b"6f1c2a0e-5b7d-4c39-9e84-0d2f7a61b3c5"
+INODE = b" 4711 "
+"""Stands for the inode of ``apply-progress``, which differs in every directory."""
+
+
+def _inode_in(folder: str) -> bytes:
+    return b" %d " % Path(folder, apply_progress.FILE_NAME).stat().st_ino
+
+
+def write_boot(path: Path) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        apply_progress.ApplyProgress.open(folder, BOOT_ID).mark_complete_after(70)
+        path.write_bytes(Path(folder, apply_progress.BOOT_FILE_NAME).read_bytes().replace(_inode_in(folder), INODE))
+
+
+def read_boot(path: Path) -> Any:
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, apply_progress.FILE_NAME).write_bytes(apply_progress.EMPTY)
+        Path(folder, apply_progress.BOOT_FILE_NAME).write_bytes(path.read_bytes().replace(INODE, _inode_in(folder)))
+        return {"complete_after": apply_progress.ApplyProgress.open(folder, BOOT_ID).complete_after}
+
+
 def write_catalog_orders(path: Path) -> None:
     library = b"#!lua name=lib\nredis.register_function('f', function() return 1 end)"
     sent = (
@@ -1290,6 +1312,7 @@ READERS = {
     "configuration": read_configuration,
     "manifest": lambda path: msgspec.to_builtins(manifest.read_manifest(path)),
     "progress": read_progress,
+    "boot": read_boot,
     "orders": read_shard_orders,
     "transactions": read_transaction_entry,
     "packed": read_packed_entry,
@@ -1454,6 +1477,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield "configuration-10-autopilot", lambda path: path.write_bytes(piloted.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
     yield f"progress-{apply_progress.VERSION}", write_progress
+    yield "boot-1", write_boot
     yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual
 
 

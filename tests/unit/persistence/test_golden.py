@@ -130,6 +130,7 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
         "batch-4",
         "batch-9",
         "batch-10",
+        "boot-1",
         "catalog-10",
         "configuration-10",
         "configuration-10-autopilot",
