@@ -92,6 +92,8 @@ class AclReplicator(Component):
         self._last_error = ""
         self._linked = asyncio.Event()
         self.cluster: ClusterUsers | None = None
+        self.when_may_serve: Callable[[Callable[[], None]], object] | None = None
+        """Delays the end of :meth:`catch_up`, for which ordered commands wait after a start."""
         users.on_change = self._on_change
         self._pending_file = access.settings.data_dir / USERS_PENDING_FILE
         self._is_pending = self._pending_file.exists()
@@ -167,7 +169,10 @@ class AclReplicator(Component):
             done(error)
 
         def answered(_now_ms: int, error: RaftKVError | None) -> None:
-            loop.call_soon(passed, error)
+            if error is None and self.when_may_serve is not None:
+                self.when_may_serve(lambda: passed(None))
+            else:
+                loop.call_soon(passed, error)
 
         self._raft.read_barrier(answered)
 

@@ -35,6 +35,7 @@ from raftkv.server.group.eventual_loader import EventualLoader
 from raftkv.server.group.group_telemetry import GroupTelemetry
 from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
+from raftkv.server.group.shard_check import ShardCheck
 from raftkv.server.handover import HandoverListener
 from raftkv.server.link_reports import LinkReports
 from raftkv.server.memory import (
@@ -190,6 +191,7 @@ class RaftGroup(Component):
             process.clients,
             log,
         )
+        self.acl_replicator.when_may_serve = ShardCheck(self.shards, self.events.alarms_changed.emit).when_done
         self.catalog = CatalogService(self.shards, self.acl_replicator)
         shard_links = ShardLinks(self.pubsub, machine.shards, self.shards, raft.me.node_id)
         self.relay = ShardRelay(self.pubsub, machine, self.shards, shard_links, lambda: raft.is_leader, log)

@@ -24,9 +24,11 @@ from raftkv.server.shards.control import ELECTION_S, ShardControl
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import (
     DESCRIBE,
+    POLL,
     Add,
     Cancel,
     Change,
+    Cursor,
     MakeEventual,
     Method,
     MoveSlots,
@@ -58,6 +60,7 @@ __all__ = [
     "DESCRIBE",
     "ELECTION_S",
     "PATIENCE_MS",
+    "POLL",
     "SERVICE",
     "SMALL_BYTES_MAX",
     "SUBMIT",
@@ -67,6 +70,7 @@ __all__ = [
     "Cancel",
     "Change",
     "Completion",
+    "Cursor",
     "Done",
     "Finding",
     "GroupStatus",

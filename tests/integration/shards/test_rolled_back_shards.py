@@ -8,6 +8,8 @@ import shutil
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
+from tests.injected import shard_gossip
 from tests.repetition import in_soak
 
 
@@ -26,10 +28,11 @@ def test_a_shard_that_has_forgotten_a_move_refuses_until_its_disk_is_back(make_s
     shard.kill(0)
     shutil.move(data, tmp_path / "new")
     shutil.move(tmp_path / "old", data)
-    shard.heal()
+    shard.start_patched(0, Patch.of(shard_gossip.ignore_updates))  # so that only the check at the start can notice it
+    wait_until(lambda: (shard.status(0) or {}).get("leader_id"), "the shard has a leader")
     cause = f"has lost a move of slot {slot}"
     with cluster.connect(old) as direct, cluster.connect(1 - old) as other:
-        wait_until(lambda: cause in str(direct.call("GET", key)), "the shard refuses")
+        assert cause in str(direct.call("SET", key, "forked"))
         assert cause in json.loads(other.request("RAFT.SHARDS", "STATUS"))["shards"][old]["error"]
         assert other.request("DEL", "{b}" if old else "{a}") == 0
 

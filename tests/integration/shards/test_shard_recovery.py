@@ -71,6 +71,9 @@ def test_a_shard_is_recovered_while_the_other_serves(make_sharded, tmp_path, los
 
         for node in old:  # they are a majority of the old group
             shard.start(node)
+        wait_until(lambda: shard.status(old[0]), "an old member is up")
+        with shard.connect(old[0]) as direct:
+            assert direct.call("SET", keys[0], "forked").startswith("CLUSTERDOWN")
         for node in old:
             wait_until(lambda node=node: "has replaced" in shard.log(node, 1000), "the old member is fenced off")
             with shard.connect(node) as direct, cluster.connect_proxy(lost, node) as old_proxy:
