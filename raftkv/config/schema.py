@@ -190,8 +190,9 @@ class SettingsSchema:
     bootstrap: Literal["majority", "all"] = _setting(
         "majority",
         Choice(("majority", "all")),
-        "How many of the nodes in peers must be up to found a new cluster. With all, nodes that lost their data cannot "
-        "found an empty cluster while a member with data is down. Ignored once the cluster exists.",
+        "How many of the nodes in peers must be up to found a new cluster. A majority first waits five seconds for the "
+        "rest. With all, nodes that lost their data cannot found an empty cluster while a member with data is down. "
+        "Ignored once the cluster exists.",
     )
     shard_only: bool = _setting(
         False,
