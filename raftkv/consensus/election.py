@@ -41,6 +41,8 @@ class ElectionGuard:
         self._core = core
         self._contact = self._silent_since = core.monotonic() if core.log.last_index else -1e9
         self._deadline: float | None = None
+        self._timeout_s = self._random = 0.0
+        """The election timeout, and the number from 0 to 1 that was drawn for it."""
         self._draw_timeout()
         self._pre_vote_term = 0
         self.restart = RestartGuard(core)
