@@ -27,6 +27,7 @@ PUBLISH: Final = Method[list[tuple[bytes, bytes]], int]("publish", list[tuple[by
 QUEUED_BYTES_MAX: Final = 8 * 1024 * 1024
 """Further messages for a shard are dropped while this much is waiting for it, and their subscribers are disconnected."""
 _OVERHEAD_BYTES: Final = 100
+_REPLAY_CHECK_S: Final = 0.05
 
 
 @dataclass(slots=True)
@@ -57,6 +58,8 @@ class ShardRelay:
         self._is_leader = is_leader
         self._log = log
         self._outboxes: dict[int, _Outbox] = {}
+        self._early = _Outbox()
+        """The messages that were published before the replay of the log had shown whether there are other shards."""
         self._acks = Acks[int](pubsub.peers.call_later)
         self._due_peers: set[str] = set()
         self._due_shards: set[int] = set()
@@ -68,7 +71,14 @@ class ShardRelay:
 
     def relay(self, channel: bytes, message: bytes, is_logged: bool) -> None:
         """Queue a message for the other shards. ``is_logged`` says whether a log entry has published it."""
-        if self._state.number is None or (is_logged and not self._is_leader()):  # every member applies a logged message
+        if is_logged and not self._is_leader():  # every member applies a logged message
+            return
+        if not self._pubsub.is_live() and (self._early.messages or self._state.number is None):
+            self._keep_early(channel, message)
+            return
+        if self._early.messages:
+            self._relay_early()
+        if self._state.number is None:
             return
         self._note_subscribers(channel, is_logged=is_logged)
         for shard in self._state.directory.shards:
@@ -84,6 +94,22 @@ class ShardRelay:
             if not outbox.is_sending:
                 outbox.is_sending = True
                 self._pubsub.peers.call_later(0, partial(self._send, shard.number))
+
+    def _keep_early(self, channel: bytes, message: bytes) -> None:
+        early = self._early
+        if not early.messages:
+            self._pubsub.peers.call_later(_REPLAY_CHECK_S, self._relay_early)
+        if early.size < QUEUED_BYTES_MAX:
+            early.messages.append((channel, message))
+            early.size += _OVERHEAD_BYTES + len(channel) + len(message)
+
+    def _relay_early(self) -> None:
+        if not self._pubsub.is_live():
+            self._pubsub.peers.call_later(_REPLAY_CHECK_S, self._relay_early)
+            return
+        early, self._early = self._early, _Outbox()
+        for channel, message in early.messages:
+            self.relay(channel, message, False)
 
     def _note_subscribers(self, channel: bytes, *, is_logged: bool) -> None:
         self._due_peers.update(self._pubsub.peers.subscribed_to(CHANNEL, channel))

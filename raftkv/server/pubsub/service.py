@@ -43,7 +43,7 @@ class PubSub(Component):
         entries from before its startup.
         """
         self._held = HeldMessages(applied, contain("pubsub")(self.deliver), peers.call_later)
-        self._is_live = is_live
+        self.is_live = is_live
         self.peers = peers
         peers.local_counts, peers.deliver = self._local_counts, self._deliver_after
         peers.hold_until, peers.disconnect = self._held.hold_until, self._disconnect
@@ -278,7 +278,7 @@ class PubSub(Component):
         the leader to the other shards.
         """
         self._held.before_logged_message()
-        if self._is_live():
+        if self.is_live():
             kind = SHARD if command == b"SPUBLISH" else CHANNEL
             self.entry_messages.append((kind, channel, message, relayed and kind == CHANNEL))
 

@@ -25,3 +25,18 @@ def test_a_failed_call_between_shards_disconnects_the_subscriber(make_sharded):
         cluster[1].resume(0)
         with pytest.raises(ConnectionError):
             [subscriber.read() for _ in range(2)]
+
+
+def test_a_message_published_before_the_log_is_replayed_reaches_other_shards(make_sharded):
+    cluster = make_sharded(2, nodes=2, fsync="no")
+    restarted = cluster[1]
+    restarted.kill(0, 1)
+    restarted.start(0)  # alone, it cannot apply the entry that made it a shard
+    restarted.wait_until(lambda: restarted.status(0), "the node answers")
+    with cluster.connect(0) as subscriber, restarted.connect(0) as publisher:
+        subscriber.request("SUBSCRIBE", "c")
+        restarted.wait_until(lambda: isinstance(publisher.call("PUBLISH", "c", "early"), int), "the node has loaded")
+        restarted.heal()
+        publisher.request("PUBLISH", "c", "late")
+        assert subscriber.read()[-1] == b"early"
+        assert subscriber.read()[-1] == b"late"
