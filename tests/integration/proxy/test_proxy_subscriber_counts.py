@@ -41,8 +41,9 @@ def test_a_subscriber_of_notifications_is_counted_and_served_once(sharded, proxy
 
 def test_the_counts_follow_failures_and_restarts(make_sharded):
     sharded = make_sharded(2, proxy=True, fsync="no")
-    with sharded.connect_proxy(1) as subscriber:
+    with sharded.connect_proxy(1) as subscriber, sharded.connect_proxy(1) as quiet:
         subscriber.request("SUBSCRIBE", "news")
+        quiet.request("SUBSCRIBE", "quiet")
         sharded[0].kill(0)
         sharded[0].start(0)
         sharded[0].leader()
@@ -51,9 +52,9 @@ def test_the_counts_follow_failures_and_restarts(make_sharded):
             sharded[1].pause(0)
             wait_for_count(publisher, "news", 0)
             sharded[1].resume(0)
-            wait_for_count(publisher, "news", 1)
+            wait_for_count(publisher, "quiet", 1)  # the other subscriber may have missed messages, and is disconnected
             sharded[1].kill(0)
-            wait_for_count(publisher, "news", 0)
+            wait_for_count(publisher, "quiet", 0)
 
 
 def test_a_subscription_gets_its_nodes_messages_before_it_is_confirmed(make_sharded):
