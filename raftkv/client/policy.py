@@ -18,7 +18,8 @@ working node does not count against the deadline (:mod:`raftkv.client.liveness`)
 On a sharded cluster, :mod:`raftkv.client.router` chooses the shard of each attempt. With ``prefer_nearest``,
 :mod:`raftkv.client.nearest` chooses the node for the first attempt of a read.
 
-A refused command of a pipeline fails instead of being retried if a later write has run, or may have.
+A refused command of a pipeline fails instead of being retried if a later write has run, or may have. Without shards, that
+applies only if they have a key in common, or one of them has none.
 
 Caveats: a refusal that is lost with its connection cannot prevent that retry. If the session has expired on the server,
 the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
@@ -486,7 +487,8 @@ class Policy:
                 pending.append(request)
             at = end
         if refused and len(chunk) > 1 and (self.topology.orders_pipelines or not self.topology.sharded):
-            pending = fail_overtaken(chunk, refused, partial(self._is_from_failover, shard, address))
+            applies = partial(self._is_from_failover, shard, address)
+            pending = fail_overtaken(chunk, refused, applies, by_key=not self.topology.sharded)
         if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
             pending = keep_key_order(chunk, moved)
         if (moved and assumed_unsharded) or (pending and self.topology.orders_pipelines and not self._spreads_reads):

@@ -348,26 +348,42 @@ def _is_keyless(request: Request) -> bool:
 
 
 def fail_overtaken(
-    chunk: Sequence[Request], refused: Mapping[Request, ResponseError], applies: Callable[[ResponseError], bool]
+    chunk: Sequence[Request],
+    refused: Mapping[Request, ResponseError],
+    applies: Callable[[ResponseError], bool],
+    *,
+    by_key: bool,
 ) -> list[Request]:
     """Fail the ``refused`` requests whose retry would follow a later write, if this rule ``applies`` to their refusal. Have
     the reads behind a retry run again. Return the requests that are not done.
+
+    With ``by_key``, only requests with a common key keep their order, so that a bulk load outlasts an overload.
     """
-    has_run = may_have_run = False
+    has_run, may_have_run = set[bytes | None](), set[bytes | None]()  # None stands for all keys
+    precedes_write = False
+
+    def overlap(keys: set[bytes | None], later: set[bytes | None]) -> bool:
+        return bool(later) and (None in keys or None in later or not keys.isdisjoint(later))
+
     for request in reversed(chunk):
         reply = refused.get(request)
+        keys: set[bytes | None] = {key for argv in request.commands for key in (by_key and keys_of(argv)) or [None]}
         # Requests without a known outcome have run in order, as far as they have run.
         if reply is not None:
             is_unknown = reply.code in {"UNKNOWN", "MISCONF"}
         else:
             is_unknown = not request.done or isinstance(request.reply, UnknownOutcomeError)
-        if reply is not None and applies(reply) and (has_run or (may_have_run and not is_unknown)):
+        is_overtaken = overlap(keys, has_run) or (overlap(keys, may_have_run) and not is_unknown)
+        if reply is not None and applies(reply) and is_overtaken:
             error = BusyError if reply.code == BusyError.code else NoLeaderError
             request.reject(error(f"not retried, because a later command of the pipeline may have run: {reply}"))
-        if request.kind is not RequestKind.READ and is_unknown:
-            may_have_run = True
-        elif request.kind is not RequestKind.READ and reply is None:
-            has_run |= not (isinstance(request.reply, RaftKVError) and request.reply.definite)
+        has_result = reply is None and not (isinstance(request.reply, RaftKVError) and request.reply.definite)
+        is_write = request.kind is not RequestKind.READ
+        if is_write and is_unknown:
+            may_have_run |= keys
+        elif has_result and not is_unknown and (is_write or precedes_write):  # such a read cannot run again
+            has_run |= keys
+        precedes_write |= is_write and request.done
     is_retried = any(applies(reply) for request, reply in refused.items() if not request.done)
     return keep_order(chunk, ()) if is_retried else [request for request in chunk if not request.done]
 

@@ -605,8 +605,8 @@ UNKNOWN = ResponseError("UNKNOWN the leader did not answer")
         (write, DOWN, NoLeaderError),
         (write, ResponseError("TRYAGAIN too many writes"), BusyError),
         (write, UNKNOWN, UnknownOutcomeError),
-        (read, DOWN, NoLeaderError),
-        (read, ResponseError("MOVED 1 b:2"), NoLeaderError),
+        (lambda: read("GET", "n"), DOWN, NoLeaderError),
+        (lambda: read("GET", "n"), ResponseError("MOVED 1 b:2"), NoLeaderError),
     ],
 )
 def test_a_refused_command_does_not_run_after_a_later_one(first, refusal, kind, later):
@@ -629,3 +629,15 @@ def test_a_pipeline_that_nothing_has_overtaken_is_retried(outcome):
 
 def test_a_read_that_overtook_a_refused_write_runs_again():
     assert PolicyDriver().run([write(), read()], [SESSION], [DOWN, b"0"], [1, b"1"]) == [1, b"1"]
+
+
+def test_a_bulk_load_of_different_keys_outlasts_an_overload():
+    pipeline = [write("SET", key, "v") for key in "abc"]
+    busy = ResponseError("TRYAGAIN too many writes")
+    assert PolicyDriver().run(pipeline, [SESSION], [busy, 2, busy], [1, 3]) == [1, 2, 3]
+
+
+def test_a_refused_write_does_not_run_after_a_read_of_its_key_that_cannot_be_repeated():
+    pipeline = [write("INCR", "a"), read("GET", "a"), write("INCR", "b")]
+    error, *replies = PolicyDriver().run(pipeline, [SESSION], [DOWN, b"0", 1])
+    assert (type(error), replies) == (NoLeaderError, [b"0", 1])
