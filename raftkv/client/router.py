@@ -367,7 +367,8 @@ def fail_overtaken(
 
     for request in reversed(chunk):
         reply = refused.get(request)
-        keys: set[bytes | None] = {key for argv in request.commands for key in (by_key and keys_of(argv)) or [None]}
+        named = [keys_of(argv) if by_key else () for argv in request.commands]
+        keys: set[bytes | None] = {*chain(*named)} if all(named) else {None}
         # Requests without a known outcome have run in order, as far as they have run.
         if reply is not None:
             is_unknown = reply.code in {"UNKNOWN", "MISCONF"}
