@@ -14,11 +14,14 @@ from chaos.fuzz.checks import CheckError, check_equal
 from raftkv.branches.table import Branches
 from raftkv.commands import atomicity
 from raftkv.errors import ApplyFailedError
+from raftkv.history.state import History
+from raftkv.history.versions import Version
 from raftkv.machine.batch import TXN, Group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.database import Database
 from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.savepoint import Savepoint
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.value_types.registry import BY_NUMBER
 from tests.repetition import in_soak
 from tests.unit.branches import test_copies, test_fences
@@ -121,6 +124,20 @@ def branch_whose_drop_is_rolled_back():
     check_equal("the reply after the rollback", replies[-1], 2)
 
 
+def write_after_a_part_that_is_rolled_back():
+    """An ordinary write of the same entry must not count from the commit time of that part."""
+    keyspace = Keyspace()
+    History.keep(keyspace, 0, b"", 3_600_000, 1 << 20)
+    history = History.find(keyspace)
+    history.decided, savepoint = (1, 1), Savepoint(keyspace)
+    keyspace[0].set(b"k", b"part")
+    savepoint.roll_back()
+    history.decided = None
+    keyspace[0].set(b"k", b"ordinary")
+    history.end_entry(2)
+    check_equal("the kinds of versions", [*map(type, history.rules(0)[0].versions_of(b"k"))], [Version])
+
+
 CALL_SITES = {
     "branches/base.py self._not_in_base.remove": restarted_branch,
     "branches/base.py self.add": sequence("changes to a branch", "branch"),
@@ -142,6 +159,7 @@ CALL_SITES = {
     "history/state.py history.drop": sequence("history"),
     "history/state.py rule.changed.__setitem__": between("SET string 1", "APPEND string 2"),
     "history/state.py rule.changed.pop": sequence("history"),
+    "history/state.py rule.decided.__setitem__": write_after_a_part_that_is_rolled_back,
     "history/state.py rule.release": sequence("history"),
     "history/state.py rule.restore_limits": sequence("history"),
     "history/state.py self._put_back": sequence("history"),
