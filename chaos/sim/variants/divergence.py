@@ -118,11 +118,14 @@ class DivergenceSimulation(Simulation):
     def _choose(self) -> None:
         """Keep starting the repairs that need an operator. Nothing can be written until then."""
         diverged = self._diverged()
-        healthy = [item for item in self.ids if item not in diverged and not self._needs_snapshot(item)]
+        running = [item for item in self.ids if self.members[item].up]
+        healthy = [item for item in running if item not in diverged and not self._needs_snapshot(item)]
+        # A repair after a failed apply copies a state too, which is no evidence until a comparison has confirmed it.
+        has_copies = self._copied() or any(self.members[item].replica.snapshots.origin.copied_at for item in running)
         for member in map(self.members.__getitem__, diverged):
             replica = member.replica
             voters = replica.core.voters  # members may have left, so the healthy voters may no longer be a majority
-            is_stuck = self._copied() or 2 * len(set(healthy) & set(voters)) <= len(voters)
+            is_stuck = has_copies or 2 * len(set(healthy) & set(voters)) <= len(voters)
             if healthy and member.up and replica.core.dispute.startswith("no majority") and is_stuck:
                 member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
         self.scheduler.after(0.1, self._choose)
