@@ -42,6 +42,46 @@ function Table.sort(...)
   return sort(list, function(left, right) return (before(left, right)) end) -- it may be a C function
 end
 
+-- ------------------------------------------------------------ shifting
+-- No hook runs while C shifts elements, and each missing one can resize the table. So a Lua loop makes the same stores if
+-- a sample of the range has a gap. Testing every element would take longer than the shift.
+local SAMPLE_STRIDE, SHIFT_STEPS = 127, 1.44
+local rawset = rawset
+
+local function has_gap(list, first, last)
+  for at = last - SAMPLE_STRIDE, first, -SAMPLE_STRIDE do
+    if rawget(list, at) == nil then return true end
+  end
+end
+
+function Table.insert(...)
+  local list, at, value = ...
+  if real[list] and select("#", ...) > 1 then core.refuse_write() end
+  at = (value ~= nil or select("#", ...) == 3) and type(list) == "table" and to_int(at)
+  if not at then return insert(...) end
+  local last = #list
+  if at < last then spend((last - at) * SHIFT_STEPS) end
+  if last - at < SAMPLE_STRIDE or select("#", ...) > 3 or not has_gap(list, at, last) then
+    return insert(list, at, select(3, ...))
+  end
+  for from = last, at, -1 do rawset(list, from + 1, rawget(list, from)) end
+  rawset(list, at + 0, value) -- the sum turns -0 into 0
+end
+
+function Table.remove(...)
+  local list, at = ...
+  note_removal(list)
+  at = at and type(list) == "table" and to_int(at)
+  if not at or at < 1 then return remove(...) end
+  local last = #list
+  if at < last then spend((last - at) * SHIFT_STEPS) end
+  if last - at < SAMPLE_STRIDE or not has_gap(list, at, last) then return remove(...) end
+  local value = rawget(list, at)
+  for to = at, last - 1 do rawset(list, to, rawget(list, to + 1)) end
+  rawset(list, last, nil)
+  return value
+end
+
 -- ------------------------------------------------------------ arguments that C converts to integers
 local integer_argument, integer_arguments = core.integer_argument, core.integer_arguments
 local tonumber, unpack, char, gsub = tonumber, unpack, string.char, string.gsub
@@ -88,17 +128,6 @@ function Table.concat(...)
   local _, _, first, last = ...
   if first or last then return (concat_unchecked(integer_arguments(3, 4, ...))) end
   return (concat_unchecked(...))
-end
-
-function Table.insert(...)
-  local list, at, value = ...
-  if real[list] and select("#", ...) > 1 then core.refuse_write() end
-  if (value ~= nil or select("#", ...) == 3) and type(list) == "table" then
-    at = to_int(at)
-    if at and at < #list then spend((#list - at) * (at < 0 and 10 or 1.5)) end
-    if at then return insert(list, at, select(3, ...)) end
-  end
-  return insert(...)
 end
 
 -- For each conversion of string.format that takes an integer: the range in which C defines it.
