@@ -285,3 +285,41 @@ def test_an_abort_is_an_internal_error_only_without_lua_code(replica, has_hook, 
     assert "RAFT.QUARANTINE" in repeated.message
     assert repeated.message.startswith("internal error") == (text == "internal error")
     assert is_definite(repeated, argv)
+
+
+HUGE = 2**21
+"""Four times the length from which a string is huge, if a script may use 8 MiB."""
+GET_HUGE = "local s = redis.call('GET', 'huge')"
+
+
+def checks_during(replica, script, *arguments):
+    """Return the checks between the two log lines of a script."""
+    checks, marks = [], []
+    replica.machine.watchdog = counting(checks, math.inf)
+    with mock.patch("raftkv.commands.scripts.runtime._log") as log:
+        log.log.side_effect = lambda *_, **__: marks.append(len(checks))
+        assert replica.eval(script.replace("WORK", f"redis.log(0, '') {WORK} redis.log(0, '')"), *arguments) is None
+    return marks[1] - marks[0]
+
+
+@pytest.mark.parametrize(
+    ("script", "source"),
+    [
+        (f"local s = ('1'):rep({HUGE}) WORK", "script"),
+        ("local s = ('1'):rep(2^15) for i = 1, 6 do s = s .. s end WORK", "script"),
+        ("WORK", "argument"),
+        (f"{GET_HUGE} WORK", "key"),
+        (f"coroutine.wrap(function() {GET_HUGE} end)() WORK", "key"),
+        (f"local f = coroutine.wrap(function() coroutine.yield() WORK end) f() {GET_HUGE} f()", "key"),
+        (f"{GET_HUGE} coroutine.wrap(function() WORK end)()", "key"),
+    ],
+)
+def test_a_script_with_a_huge_string_is_checked_more_often(monkeypatch, replica, script, source):
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(private_kib=8 * 1024))
+    huge = "1" * HUGE
+    usual = checks_during(replica, "WORK")
+    if source == "key":
+        replica.run("SET", "huge", huge)
+    arguments = [huge] if source == "argument" else []
+    assert checks_during(replica, script, *arguments) > 3 * usual
+    assert checks_during(replica, "WORK") == usual

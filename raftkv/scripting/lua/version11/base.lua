@@ -7,6 +7,24 @@ function compile(code, name)
   return core.compile(code, name, true)
 end
 
+-- ------------------------------------------------------------ coroutines
+local is_rearmed, resumed_unchecked = false, resumed
+
+local function forget_rearming() is_rearmed = false end
+
+function core.rearm_coroutines()
+  if not threads then return end
+  for at = 1, #threads do core.arm_coroutine(threads[at]) end
+  is_rearmed = true
+  core.undo_later(forget_rearming)
+end
+
+function resumed(thread, ok, ...)
+  if is_rearmed then core.shorten_interval(0) end
+  if ok then return true, ... end
+  return resumed_unchecked(thread, ok, ...)
+end
+
 -- ------------------------------------------------------------ arguments that C converts to integers
 local ipairs, integer_arguments, to_int = ipairs, core.integer_arguments, core.to_int
 local PLAIN_SELECTORS = { ["#"] = true }

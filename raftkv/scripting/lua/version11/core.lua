@@ -63,8 +63,54 @@ function core.new_raised(answer, OK, ROW)
   end
 end
 
--- ------------------------------------------------------------ long constants
-environment["(long)"] = function() reserve(0, 0) end
+-- ------------------------------------------------------------ long strings
+-- One instruction can convert or compare a whole string. So beyond HUGE_BYTES, the interval of the hook shrinks in
+-- proportion to the longest string, reply or list of arguments, and the time between two calls stays within seconds.
+local HUGE_BYTES, USUAL_INTERVAL = PRIVATE_KIB * 1024 / 16, INTERVAL
+local INTERVAL_MIN = 100 -- the instructions of the hook itself count too
+local gethook = debug.gethook
+
+local function interval_for(bytes) return math.max(math.floor(USUAL_INTERVAL * HUGE_BYTES / bytes), INTERVAL_MIN) end
+
+-- A coroutine cannot reach the hook of the main thread, which therefore calls this again when it continues.
+function core.shorten_interval(bytes)
+  if bytes > HUGE_BYTES and interval_for(bytes) < INTERVAL then
+    INTERVAL = interval_for(bytes)
+    core.rearm_coroutines()
+  end
+  if select(3, gethook()) > INTERVAL then
+    spend(USUAL_INTERVAL)
+    core.resume_counting()
+  end
+end
+
+function core.note_long_reply(bytes)
+  reserve(0, 0)
+  if bytes > HUGE_BYTES then core.shorten_interval(bytes) end
+end
+
+function reserve(bytes, garbage)
+  environment["(compare)"] = compare
+  if collectgarbage("count") + (bytes + garbage) / 1024 > threshold then collect(bytes / 1024, garbage / 1024) end
+  charged = charged + bytes + garbage
+  if bytes > HUGE_BYTES or INTERVAL < USUAL_INTERVAL then core.shorten_interval(bytes) end
+end
+
+core.reserve = reserve
+
+environment["(long)"] = function() reserve(0, 0) end -- no constant is huge, because the source code is limited
+
+function core.arm(bytes)
+  if undo then
+    for at = 1, #undo do undo[at]() end
+    undo = nil
+  end
+  if collectgarbage("count") > base * 1.75 then core.settle() end
+  spent, stop, exact, ticks, free = 0, nil, true, SAMPLE_TICKS, FREE_BYTES
+  environment["(compare)"] = bytes > LONG and compare
+  INTERVAL = bytes > HUGE_BYTES and interval_for(bytes) or USUAL_INTERVAL
+  sethook(tick, "", INTERVAL)
+end
 
 -- ------------------------------------------------------------ conversions to integers
 -- C does not define the conversion of a number beyond 64 bits. x86-64 gives -2^63, which ARM does only for negative ones.

@@ -1,3 +1,15 @@
+function answer(value, kind, ...)
+  if kind == nil then return value end
+  if kind == OK then return { ok = value } end
+  if kind == ROW then return { ... } end
+  if kind == ERROR then return { err = value }, true end
+  if kind == ENDED then core.halt(value) end
+  spend(value)
+  if ... > core.LONG then core.note_long_reply((...)) end
+  return answer(select(2, ...))
+end
+core.answer = answer
+
 local FEW_WORDS = 6 -- these cannot be much larger than the heap
 local WORD_STEPS = 11 -- the instructions that measure one word, which the script gets back
 local environment, raised = core.environment, core.new_raised(answer, OK, ROW)
