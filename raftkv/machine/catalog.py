@@ -381,7 +381,7 @@ class Catalog:
             raise CommandError(refusal.message, code=refusal.code)
         library = context.keyspace.library
         if order.generation is None or order.generation >= self.generation:
-            script = get_runtime(library, context.version).scripts[order.text]  # raises if it does not compile
+            script = get_runtime(library, context.version).compiled(context, order.text)  # may raise
             library.cache_transient(script.program.digest, order.text, table_bytes_max(context.keyspace.job_limits))
         return OK
 

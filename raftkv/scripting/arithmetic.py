@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.rules import versioned
@@ -68,9 +69,9 @@ _TOKENS: Final = re.compile(
 
 
 @versioned
-def instrument(version: int, dump: bytes, is_nested: bool = False) -> bytes | None:
+def instrument(version: int, check_time: Callable[[], None], dump: bytes, is_nested: bool = False) -> bytes | None:
     """Like :func:`bytecode.instrument`. ``is_nested`` is for ``loadstring``, whose code can get any value."""
-    return bytecode.instrument(version, dump, _GeneralFunction if is_nested else _PlainFunction)
+    return bytecode.instrument(version, dump, _GeneralFunction if is_nested else _PlainFunction, check_time)
 
 
 def without_folding(code: bytes, dump: bytes) -> bytes | None:
@@ -100,10 +101,10 @@ class _GeneralFunction(_Function):
     relays_jumps = True
     long_bytes = LONG_BYTES
 
-    def _insert_guards(self, version: int) -> None:
+    def _insert_guards(self, version: int, check_time: Callable[[], None]) -> None:
         if _MARKER in self._texts:
             self._remove_markers(self._texts[_MARKER])
-        super()._insert_guards(version)
+        super()._insert_guards(version, check_time)
 
     def _remove_markers(self, index: int) -> None:
         """Replace ``a % marker`` by ``a``, and ``marker ^ b`` by ``b``."""
@@ -118,11 +119,11 @@ class _GeneralFunction(_Function):
                 self._code[pc] = skip(0) if kept == a else self._load(a, kept)  # a move would hide its name in errors
                 self._ops[pc] = self._code[pc] & 63
 
-    def _operand_guards(self, version: int) -> dict[int, list[int]]:
+    def _operand_guards(self, version: int, check_time: Callable[[], None]) -> dict[int, list[int]]:
         self._ranges = RangeAnalysis(self._numbers, self._captured, has_metamethods=self.has_metamethods)
         if not _ARITHMETIC.isdisjoint(self._ops):
-            self._ranges.run(self._ops, self._code, self.rewritten)
-        guards = super()._operand_guards(version)
+            self._ranges.run(self._ops, self._code, self.rewritten, check_time)
+        guards = super()._operand_guards(version, check_time)
         for pc, op in enumerate(self._ops):
             if op == TFORLOOP:
                 guards[jump_target(pc + 1, self._code[pc + 1]) - 1] = self._ipairs_in_c(self._code[pc] >> 6 & 255)

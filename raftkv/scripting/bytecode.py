@@ -61,6 +61,7 @@ from raftkv.scripting.opcodes import (
     jump_target,
     skip,
 )
+from raftkv.scripting.values import in_pieces
 
 _HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
 """Little-endian, with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
@@ -79,6 +80,8 @@ _NO_DATA_WORDS: Final = 500
 instruction.
 """
 
+_UNTIMED_BYTES: Final = 16 * 1024
+"""A dump up to this size takes milliseconds, so compiling it reads no clock."""
 _REGISTERS_MAX: Final = 250
 _GUARD_REGISTERS: Final = 4
 _SHORT_BYTES: Final = 64
@@ -86,19 +89,26 @@ _SHORT_BYTES: Final = 64
 _OTHER, _NUMBER, _SHORT_STRING = range(3)
 
 
-def instrument(version: int, dump: bytes, kind: type[_Function]) -> bytes | None:
+def instrument(version: int, dump: bytes, kind: type[_Function], check_time: Callable[[], None]) -> bytes | None:
     """Insert runtime checks for cost, memory and determinism into Lua bytecode produced by ``string.dump``.
 
-    Return the new bytecode, or None if it would exceed the limits of the Lua 5.1 format.
+    Return the new bytecode, or None if it would exceed the limits of the Lua 5.1 format. ``check_time`` is called
+    regularly, and may raise.
     """
     if not dump.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {dump[: len(_HEADER)].hex()}; only {_HEADER.hex()} is supported")
     if (simple := _without_tail_calls(version, dump, kind)) is not None:
         return simple
+    if len(dump) <= _UNTIMED_BYTES:
+        check_time = _ignore_time
     try:
-        return _HEADER + kind.parse(dump).guarded(version)
+        return _HEADER + kind.parse(dump).guarded(version, check_time)
     except TooComplexError:
         return None
+
+
+def _ignore_time() -> None:
+    pass
 
 
 def _without_tail_calls(version: int, dump: bytes, kind: type[_Function]) -> bytes | None:
@@ -352,7 +362,7 @@ class _Function:
             for op, word in zip(self._ops[start:end], self._code[start:end], strict=True)
         )
 
-    def _operand_guards(self, version: int) -> dict[int, list[int]]:
+    def _operand_guards(self, version: int, check_time: Callable[[], None]) -> dict[int, list[int]]:
         """Return the runtime checks to insert before the instructions in ``rewritten``, by position.
 
         A check is omitted if the inferred operand types make it unnecessary. Register types are tracked within each
@@ -363,7 +373,7 @@ class _Function:
         guards: dict[int, list[int]] = {}
         loops: dict[int, int] = {}
         known: dict[int, int] = {}
-        for pc, (op, word) in rows:
+        for pc, (op, word) in in_pieces(rows, check_time):
             if pc in targets:
                 loops.pop(pc, None)
                 known = dict.fromkeys(loops.values(), _NUMBER)
@@ -383,9 +393,9 @@ class _Function:
         return guards
 
     # ------------------------------------------------------------ output
-    def _insert_guards(self, version: int) -> None:
+    def _insert_guards(self, version: int, check_time: Callable[[], None]) -> None:
         code, ops = self._code, self._ops
-        guards = {} if self.rewritten.isdisjoint(ops) else self._operand_guards(version)
+        guards = {} if self.rewritten.isdisjoint(ops) else self._operand_guards(version, check_time)
         for pc, op in enumerate(ops):
             if op == TAILCALL:
                 start, guard = self._tail_call_guard(pc)
@@ -421,9 +431,9 @@ class _Function:
             done = pc
         self._locals = [(name, moved[start], moved[end]) for name, start, end in self._locals]
 
-    def guarded(self, version: int) -> bytes:
+    def guarded(self, version: int, check_time: Callable[[], None]) -> bytes:
         """Return this function's bytecode with the runtime checks inserted, in the format of ``string.dump``."""
-        self._insert_guards(version)
+        self._insert_guards(version, check_time)
         return b"".join(
             [
                 self._head,
@@ -432,7 +442,7 @@ class _Function:
                 self._constants,
                 *map(_stored_constant, self._added),
                 _INT.pack(len(self._children)),
-                *[child.guarded(version) for child in self._children],
+                *[child.guarded(version, check_time) for child in in_pieces(self._children, check_time)],
                 struct.pack(f"<i{len(self._lines)}ii", len(self._lines), *self._lines, len(self._locals)),
                 *[name + _SPAN.pack(start, end) for name, start, end in self._locals],
                 self._upvalue_names,

@@ -99,6 +99,10 @@ _SMALL_SHARED_KIB: Final = 8 * 1024
 """The shared state's limit on nodes with less spare RAM. A script can use twice that before it asks the budget."""
 _HEAP_BYTES_PER_KIB: Final = 1536
 """Lua does not count what the allocator adds to each of its small objects."""
+CODE_BYTES_MAX: Final = 16 << 20
+"""This bounds the passes over a script's code in which the time is not checked."""
+_CODE_BYTE_STEPS: Final = 100
+"""The steps that the watchdog is told of for compiling, as ``loadstring`` charges them."""
 _COMPILED_MAX: Final = 1000
 _STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
@@ -176,6 +180,12 @@ def _obeys_watchdog(_version: int) -> bool:
     return True
 
 
+@versioned
+def _check_size(_version: int, code: bytes) -> None:
+    if len(code) > CODE_BYTES_MAX:
+        raise LimitError(f"the code exceeds {CODE_BYTES_MAX >> 20} MiB. Pass data as arguments, or split the code")
+
+
 @cache
 def _and_table() -> list[int]:
     return [left & right for left in range(256) for right in range(256)]
@@ -209,8 +219,8 @@ class State:
     ) -> None:
         lua = new_lua()
         self._prepare(lua)
-        self.table = watched(lua.table_from, check_time)
-        services = lua.table_from({**host, b"instrument": partial(instrument, version), b"sha1": _sha1})
+        self.table, self._check_time = watched(lua.table_from, check_time), check_time
+        services = lua.table_from({**host, b"sha1": _sha1})
         services[b"and_table"] = lua.table_from(_and_table())
         first, *others = _library(version)
         core = lua.execute(first, services, *limits, private, name=b"=prelude")
@@ -245,6 +255,7 @@ class State:
         if chunk is None:
             chunk = self._compile(program.code, b"@user_script" if program.function is None else b"@user_function")
             if isinstance(chunk, tuple):
+                self._check_time()  # raises if that is what ended the compiler
                 raise CommandError(chunk[1].decode("utf-8", "surrogateescape"))
             bytes_max = CACHED_CODE_BYTES_MAX * (4 if self.limits.shared_kib > _SMALL_SHARED_KIB else 1)
             if len(self._compiled) >= _COMPILED_MAX or self._compiled_bytes + len(program.code) > bytes_max:
@@ -291,7 +302,7 @@ class Engine:
         self.budget: MemoryBudget | None = None
         """The budget that the next run charges for its heap."""
         self.watchdog: Watchdog | None = None
-        """Times the next run. Interpreters before cluster version 11 ignore it."""
+        """Times the next run or check. Interpreters before cluster version 11 ignore it."""
         self._is_overdue: Callable[[float], bool] | None = None
         self._steps_reported = 0.0
         """The steps that the watchdog was last told of, plus those of the replies since."""
@@ -303,8 +314,14 @@ class Engine:
 
     # ------------------------------------------------------------ runs
     def check(self, program: Program) -> None:
-        """Raise CommandError, with Lua's message, when the program does not compile."""
-        self._shared_state().chunk(program)
+        """Raise CommandError, with Lua's message, if the program does not compile, and LimitError if it meets a limit."""
+        _check_size(self._version, program.code)
+        self._is_overdue, self._steps_reported = None, _CODE_BYTE_STEPS * len(program.code)
+        try:
+            self._shared_state().chunk(program)
+        except _OverdueError:
+            stopped = ScriptStoppedError("at the time limit", program.digest.decode())
+            raise stopped.without_writes(self._version) from None
 
     def examine(self, program: Program) -> list[Declaration]:
         """Load a library and return the functions that it registers. Raise CommandError if loading fails."""
@@ -323,7 +340,7 @@ class Engine:
         Raise CommandError if the script does not compile. Any other exception comes from a command or from this
         process.
         """
-        self._recorded_bytes = self._lines_logged = self._pending_steps = 0
+        self._recorded_bytes = self._lines_logged = self._pending_steps = self._steps_reported = 0
         self._resp, self._is_overdue = 2, None
         # A stored library is examined again at any time, and must declare the same functions.
         if self.budget is not None and self.budget.spare < _SMALL_SPARE_BYTES and not self._examining:
@@ -387,6 +404,7 @@ class Engine:
             b"hold_heap": self._hold_heap,
             b"fits": self._fits,
             b"without_folding": without_folding,
+            b"instrument": partial(self._call_guarded, instrument, self._version, self._check_time),
             b"find": partial(self._call_guarded, bytes.find),
             b"evaluate": partial(self._call_guarded, evaluate),
             b"format_unsigned": partial(self._call_guarded, format_unsigned),
@@ -402,10 +420,11 @@ class Engine:
 
     def _check_time(self) -> None:
         """Raise if the script must end. Timing starts at the first call, so a short script reads no clock."""
+        self._raise_fault()
         if self._is_overdue is None:
             if self.watchdog is None or not _obeys_watchdog(self._version):
                 return
-            self._is_overdue, self._steps_reported = self.watchdog(), 0
+            self._is_overdue = self.watchdog()
         if self._is_overdue(self._steps_reported):
             raise _OverdueError
 

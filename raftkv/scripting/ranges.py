@@ -10,7 +10,7 @@ through to the next one, which loses little and leaves no code unreachable.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final, TypeAlias
 
 from raftkv.scripting.opcodes import (
@@ -35,6 +35,7 @@ from raftkv.scripting.opcodes import (
     jump_target,
     operands_of,
 )
+from raftkv.scripting.values import in_pieces
 
 EXACT: Final = 2.0**52
 """If a dividend and an integer divisor are both below this, the product in ``%`` is an integer that a double holds."""
@@ -77,7 +78,7 @@ class RangeAnalysis:
         value = self._constants.get(operand - CONSTANT, 0.0)
         return value if math.isfinite(value) else 0.0
 
-    def run(self, ops: list[int], code: list[int], wanted: Container[int]) -> None:
+    def run(self, ops: list[int], code: list[int], wanted: Container[int], check_time: Callable[[], None]) -> None:
         """Fill in :attr:`operands` for the instructions with the opcodes ``wanted``."""
         jumps = {pc: jump_target(pc, code[pc]) for pc, op in enumerate(ops) if op in JUMPS}
         targets, work_left = set(jumps.values()), len(code) * _REGISTERS_PER_INSTRUCTION
@@ -85,7 +86,7 @@ class RangeAnalysis:
         operands: dict[int, Bounds] = {}
         for passes in range(_PASSES_MAX):
             self._bounds, is_stable = {}, True
-            for pc, (op, word) in enumerate(zip(ops, code, strict=True)):
+            for pc, (op, word) in enumerate(zip(in_pieces(ops, check_time), code, strict=True)):
                 if (work_left := work_left - len(self._bounds)) < 0:
                     return
                 if pc in targets:

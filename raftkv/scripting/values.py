@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from raftkv.errors import CommandError
 from raftkv.fast import total_length
@@ -26,6 +26,8 @@ from raftkv.protocol.replies import (
     Verbatim,
 )
 from raftkv.protocol.sizes import LONG_TEXT, LongError, LongStatus
+
+_T = TypeVar("_T")
 
 OK, ERROR, ROW, ENDED, CHARGE, LIST = range(1, 7)
 """Type tags of values. The Lua files and native/calls.h use the same numbers."""
@@ -72,6 +74,17 @@ def measure(reply: Reply) -> tuple[int, int]:
     return items, size
 
 
+def in_pieces(items: Collection[_T], check_time: Callable[[], None]) -> Iterator[_T]:
+    """Iterate over ``items``, and call ``check_time`` before each piece of them."""
+    rest = iter(items)
+
+    def piece(_start: int) -> Iterator[_T]:
+        check_time()
+        return islice(rest, PIECE_ITEMS)
+
+    return chain.from_iterable(map(piece, range(0, len(items), PIECE_ITEMS)))
+
+
 def watched(table: Table, check_time: Callable[[], None]) -> Table:
     """Return a form of ``table`` that calls ``check_time`` regularly, and builds the same tables.
 
@@ -80,12 +93,6 @@ def watched(table: Table, check_time: Callable[[], None]) -> Table:
     """
     unchecked = 0
 
-    def pieces(items: Collection[Any]) -> Iterator[Iterator[Any]]:
-        rest = iter(items)
-        for _ in range(0, len(items), PIECE_ITEMS):
-            check_time()
-            yield islice(rest, PIECE_ITEMS)
-
     def convert(items: Any) -> Any:
         nonlocal unchecked
         unchecked += len(items)
@@ -93,9 +100,9 @@ def watched(table: Table, check_time: Callable[[], None]) -> Table:
             return table(items)
         unchecked = 0
         if not isinstance(items, dict):
-            return table(chain.from_iterable(pieces(items)))
+            return table(in_pieces(items, check_time))
         made = table(())
-        for key, value in chain.from_iterable(pieces(items.items())):
+        for key, value in in_pieces(items.items(), check_time):
             made[key] = value
         return made
 

@@ -138,7 +138,7 @@ def evalsha(ctx: Context, argv: Argv, read_only: bool = False) -> Reply:
     if not text or count + 3 > len(argv):
         count, text = _find_script(library, argv)
         runtime = get_runtime(library, ctx.version)
-    script = runtime.scripts.get(text) or runtime.scripts[text]  # indexing a subclass of dict is slower
+    script = runtime.scripts.get(text) or runtime.compiled(ctx, text)
     reads = read_only if script.flags is None else _is_read_only(script, read_only=read_only)
     return runtime.run(ctx, script.program, argv, count, script.flags, reads)
 

@@ -114,7 +114,8 @@ def _run_library(runtime: ScriptRuntime, code: bytes) -> list[Function]:
     try:
         runtime.engine.check(program)
     except CommandError as error:
-        raise CommandError(f"Error compiling function: {error.message}") from None
+        kind = LimitError if isinstance(error, LimitError) else CommandError
+        raise kind(f"Error compiling function: {error.message}") from None
     try:
         rows = runtime.engine.examine(program)
     except CommandError as error:

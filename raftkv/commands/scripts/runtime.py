@@ -125,14 +125,23 @@ class ScriptRuntime:
         try:
             self.engine.check(script.program)
         except CommandError as error:
-            raise CommandError(f"Error compiling script (new function): {error.message}") from None
+            kind = LimitError if isinstance(error, LimitError) else CommandError
+            raise kind(f"Error compiling script (new function): {error.message}") from None
         return script
 
     def script(self, ctx: Context, text: bytes) -> Script:
         """Return the compiled form of a client's text. Raises CommandError."""
         if len(text) > UNCHECKED_CODE_BYTES_MAX:  # whether it is cached differs between replicas
             ctx.require_memory(COMPILER_FACTOR * len(text))
-        return self.scripts[text]
+        return self.scripts.get(text) or self.compiled(ctx, text)
+
+    def compiled(self, ctx: Context, text: bytes) -> Script:
+        """Return the compiled form of a text, within the time limit. Raises CommandError."""
+        self.engine.watchdog = ctx.watchdog
+        try:
+            return self.scripts[text]
+        finally:
+            self.engine.watchdog = None
 
     def run(
         self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, reads: bool

@@ -1,8 +1,10 @@
 """Scripts used the arithmetic of the processor and its C library. Numerals and some removals were not charged,
-and no watchdog timed a script.
+no watchdog timed a script, and its code could have any size.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from raftkv.commands import geo
 from raftkv.commands.registry import Context
@@ -14,8 +16,8 @@ from raftkv.versions import V3
 
 
 @replaces(arithmetic.instrument)
-def _instrument(version: int, dump: bytes, _is_nested: bool) -> bytes | None:
-    return bytecode.instrument(version, dump, bytecode._Function)
+def _instrument(version: int, check_time: Callable[[], None], dump: bytes, _is_nested: bool) -> bytes | None:
+    return bytecode.instrument(version, dump, bytecode._Function, check_time)
 
 
 @replaces(bytecode._removal_if_nil)
@@ -36,3 +38,8 @@ def _earlier_interpreters(_version: int) -> tuple[int, ...]:
 @replaces(engine._obeys_watchdog)
 def _obeys_watchdog(_version: int) -> bool:
     return False
+
+
+@replaces(engine._check_size)
+def _check_size(_version: int, _code: bytes) -> None:
+    pass

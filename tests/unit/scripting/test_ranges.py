@@ -40,7 +40,8 @@ def violations(count: int) -> int:
     lua.execute(CHECKER)
     for script in programs("variables", count):
         lua.execute(
-            "loadstring(...)()", bytecode.instrument(LATEST, lua.eval("string.dump(loadstring(...))", script), Checked)
+            "loadstring(...)()",
+            bytecode.instrument(LATEST, lua.eval("string.dump(loadstring(...))", script), Checked, lambda: None),
         )
     assert lua.eval("checks") > 1000 * count
     return lua.eval("violations")

@@ -235,7 +235,10 @@ def test_an_entry_of_version_10_is_not_watched(replica):
     replica.machine.watchdog.assert_not_called()
 
 
-@pytest.mark.parametrize("body", ["", "t[#t + 1] = string.rep('x', 2000 + n)", "deep(n % 300)"])
+@pytest.mark.parametrize(
+    "body",
+    ["", "t[#t + 1] = string.rep('x', 2000 + n)", "deep(n % 300)", "if n == 9 then loadstring((' '):rep(2e4)) end"],
+)
 def test_asking_the_host_does_not_move_the_step_limit(monkeypatch, body):
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=3_000_000, shared_kib=256))
     script = f"""

@@ -30,22 +30,50 @@ environment["(numeral)"] = function(value)
   if type(value) == "string" then spend(CONVERSION_STEPS + #value / BYTES_PER_STEP) end
 end
 
+-- ------------------------------------------------------------ compiling
+local PIECE_BYTES = 2 ^ 14
 local find = string.find
 
-function core.compile(code, name, is_nested)
+-- Like loadstring, but asks the watchdog between pieces, because some code takes Lua's compiler quadratic time.
+local function load_in_time(text, name)
+  if #text <= PIECE_BYTES then return loadstring(text, name) end
+  local done = 0
+  local function next_piece()
+    core.answer(host.check_time())
+    done = done + PIECE_BYTES
+    return sub(text, done - PIECE_BYTES + 1, done)
+  end
+  -- `load` catches errors, but would first call the script's error handler, which removes the hook.
+  local ok, chunk, message = pcall(load, next_piece, name)
+  if not ok then return nil, chunk end
+  return chunk, message
+end
+
+local function compile(code, name, is_nested)
   if sub(code, 1, 1) == "\27" then return nil, "bytecode is not accepted" end
-  local plain, message = loadstring(code, name)
+  local plain, message = load_in_time(code, name)
   if not plain then return nil, message end
   local dump = string.dump(plain)
   local unfolded = (find(code, "%", 1, true) or find(code, "^", 1, true)) and host.without_folding(code, dump)
   if unfolded then
-    plain = loadstring(unfolded, name)
+    plain = load_in_time(unfolded, name)
     dump = plain and string.dump(plain)
   end
-  local guarded = dump and host.instrument(dump, is_nested)
-  guarded = guarded and loadstring(guarded)
+  local guarded, has_ended
+  if dump then guarded, has_ended = host.instrument(dump, is_nested) end
+  if has_ended then stop, guarded = stop or "host", nil end
+  collectgarbage("stop") -- Lua's loader of bytecode is not safe from incremental collection
+  guarded = guarded and load_in_time(guarded)
   if not guarded then return nil, "function or expression too complex" end
   return setfenv(guarded, environment)
+end
+
+-- Outside a script, the host raises its own exception if it has ended the compiler.
+function core.compile(code, name, is_nested)
+  local chunk, message = compile(code, name, is_nested)
+  if is_nested and stop then halt() end
+  if chunk then return chunk end
+  return nil, message
 end
 
 -- ------------------------------------------------------------ commands
