@@ -4,7 +4,7 @@ caller provides.
 
 from raftkv.scripting.engine import Engine
 from raftkv.scripting.engine_v6 import EngineV6
-from raftkv.scripting.program import SEED, Program
+from raftkv.scripting.program import SEED, Program, compiler_bytes
 from raftkv.scripting.shebang import Shebang, parse_library_shebang, parse_script_shebang
 
 __all__ = [
@@ -13,6 +13,7 @@ __all__ = [
     "EngineV6",
     "Program",
     "Shebang",
+    "compiler_bytes",
     "parse_library_shebang",
     "parse_script_shebang",
 ]

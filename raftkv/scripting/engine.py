@@ -40,6 +40,7 @@ from raftkv.scripting.program import (
     MemoryBudget,
     Program,
     Watchdog,
+    compiler_bytes,
 )
 from raftkv.scripting.values import (
     CHARGE,
@@ -405,6 +406,7 @@ class Engine:
             b"fits": self._fits,
             b"without_folding": without_folding,
             b"instrument": partial(self._call_guarded, instrument, self._version, self._check_time),
+            b"compiler_bytes": partial(self._call_guarded, compiler_bytes),
             b"find": partial(self._call_guarded, bytes.find),
             b"evaluate": partial(self._call_guarded, evaluate),
             b"format_unsigned": partial(self._call_guarded, format_unsigned),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -34,6 +35,18 @@ CACHED_CODE_BYTES_MAX: Final = 4 << 20
 """The total source code in a cache of compiled programs. Lua's is larger if the RAM allows. No cache counts against ``maxmemory``."""
 SEED: Final = b"\0SEED"
 """A pseudo-command that returns the seed of ``math.random``."""
+_TOKEN: Final = re.compile(
+    rb"(?:--)?\[(=*+)\[.*?(?:\]\1\]|\Z)|--[^\r\n]*|\"(?:\\.|[^\"\\])*+\"?|'(?:\\.|[^'\\])*+'?|\w+|=+|\S", re.DOTALL
+)
+"""A comment or string that is never closed is one token too, which keeps a scan linear."""
+_BYTES_PER_TOKEN: Final = 1100
+"""A token can be an instruction, and the rewriting of bytecode holds a guard of several more for it."""
+_BYTES_PER_BYTE: Final = 16
+
+
+def compiler_bytes(code: bytes) -> int:
+    """Return the most memory that compiling ``code`` takes."""
+    return _BYTES_PER_BYTE * len(code) + _BYTES_PER_TOKEN * sum(1 for _ in _TOKEN.finditer(code))
 
 
 class MemoryBudget(Protocol):

@@ -18,12 +18,12 @@ from raftkv.commands.request_memory import new_budget
 from raftkv.commands.routing import ANY_SHARD, BUSY_SHARD, CATALOG
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
-from raftkv.commands.scripts.runtime import COMPILER_FACTOR, get_runtime, keys_of_script, number_of_keys
+from raftkv.commands.scripts.runtime import get_runtime, keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply, SetReply
 from raftkv.rules import versioned
-from raftkv.scripting import parse_library_shebang
+from raftkv.scripting import compiler_bytes, parse_library_shebang
 from raftkv.store.extensions import check_may_set_libraries
 from raftkv.store.jobs import table_bytes_max
 from raftkv.store.library import Library
@@ -298,7 +298,7 @@ def _load_libraries(ctx: Context, library: Library, libraries: dict[bytes, bytes
     engine = get_runtime(library, ctx.version).engine
     if (memory := ctx.memory or new_budget(ctx)) is not None:
         stored = get_function_index(library, ctx.version).by_code  # built first, because only some replicas have it
-        memory.require(COMPILER_FACTOR * sum([len(code) for code in libraries.values() if code not in stored]))
+        memory.require(sum([compiler_bytes(code) for code in libraries.values() if code not in stored]))
     added = sum(map(len, libraries.values())) - sum(map(len, library.functions.values()))
     library.check_room(added, table_bytes_max(ctx.keyspace.job_limits))
     engine.budget, engine.watchdog = memory, ctx.watchdog

@@ -27,7 +27,7 @@ from raftkv.fast import database_parts
 from raftkv.protocol.replies import OK, Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.rules import versioned
-from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
+from raftkv.scripting import SEED, Engine, EngineV6, Program, compiler_bytes, parse_script_shebang
 from raftkv.scripting.engine import LIMITS, ScriptStoppedError
 from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, FastCosts, OpenedDatabase
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
@@ -40,8 +40,6 @@ from raftkv.util.bounded_cache import BoundedCache
 from raftkv.work import WorkBudget
 
 PROGRAMS_MAX: Final = 1000
-COMPILER_FACTOR: Final = 16
-"""The memory that compiling takes, for each byte of source code."""
 UNCHECKED_CODE_BYTES_MAX: Final = 64 * 1024
 SMALL_COUNTS: Final = {b"%d" % count: count for count in range(100)}
 _DECLARED_ARGS_MAX: Final = 32
@@ -131,8 +129,9 @@ class ScriptRuntime:
 
     def script(self, ctx: Context, text: bytes) -> Script:
         """Return the compiled form of a client's text. Raises CommandError."""
-        if len(text) > UNCHECKED_CODE_BYTES_MAX:  # whether it is cached differs between replicas
-            ctx.require_memory(COMPILER_FACTOR * len(text))
+        # Whether the text is cached differs between replicas.
+        if len(text) > UNCHECKED_CODE_BYTES_MAX and (memory := ctx.memory or new_budget(ctx)) is not None:
+            memory.require(compiler_bytes(text))
         return self.scripts.get(text) or self.compiled(ctx, text)
 
     def compiled(self, ctx: Context, text: bytes) -> Script:

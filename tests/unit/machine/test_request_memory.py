@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 
 import pytest
@@ -15,6 +16,7 @@ from raftkv.machine.memory import ceiling_group, jobs_group
 from raftkv.machine.sessions import IDLE_MS
 from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.scripting import compiler_bytes
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import V10
 from tests.unit.commands.json_nodes import to_argv
@@ -233,6 +235,44 @@ def test_the_memory_of_lua_counts(text):
     assert error_of(node.read(["EVAL_RO", text, 0])).startswith("OOM this request needs more than")
     assert node.read("DBSIZE") == 0
     assert not isinstance(with_spare(180).write(writing), CommandError)
+
+
+SUM = "local a = ARGV[1] if false then a = a" + "+a" * 40_000 + " end "
+"""Compiling these 80 KB takes over 50 MB."""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        script(SUM),
+        ["SCRIPT", "LOAD", SUM],
+        library("sum", f=SUM),
+        ["EVAL", "pcall(loadstring, ARGV[1])", 0, SUM],
+    ],
+    ids=["EVAL", "SCRIPT LOAD", "FUNCTION LOAD", "loadstring"],
+)
+def test_compiling_counts_each_token(command):
+    assert "OOM this request needs more than" in error_of(with_spare(24).write(command))
+
+
+@pytest.mark.parametrize("literal", ["'{}'", '"{}"', "[=[{}]=]", "1 --[[{}]]", "1 --{}"])
+def test_a_string_or_comment_is_one_token(literal):
+    assert not isinstance(with_spare(24).write(script("local text = " + literal.format(SUM))), CommandError)
+
+
+@pytest.mark.parametrize(
+    "code", ["local a = ARGV[1] a = a" + "+-a" * 1000, "local a = ARGV " + "for a in a do end " * 300]
+)
+def test_the_estimate_covers_what_compiling_allocates(code):
+    node, loading = Node(), ["EVAL", "return type(assert(loadstring(ARGV[1])))", 0]
+    node.write([*loading, "return 1"])
+    tracemalloc.start()
+    try:
+        assert node.write([*loading, code]) == b"function"
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert compiler_bytes(code.encode()) / 4 < peak < compiler_bytes(code.encode())
 
 
 def test_the_heap_and_the_writes_of_a_script_share_the_budget():

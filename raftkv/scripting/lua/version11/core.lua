@@ -70,6 +70,7 @@ end
 
 -- Outside a script, the host raises its own exception if it has ended the compiler.
 function core.compile(code, name, is_nested)
+  if is_nested and #code > PIECE_BYTES then core.export(core.answer(host.compiler_bytes(code))) end
   local chunk, message = compile(code, name, is_nested)
   if is_nested and stop then halt() end
   if chunk then return chunk end
