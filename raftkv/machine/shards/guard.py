@@ -140,9 +140,10 @@ class SlotGuard:
             if not is_served(context.keyspace, slot):
                 raise SlotError(slot)
         elif commands:
-            claim = claim_of(context.keyspace, context.db_index, commands, context.version, watched)
             # A command for another key of the slot must not overtake a refused one, which may be its client's.
-            if slot in context.refused_slots or self._locks.refuses(context.keyspace, claim):
+            if slot in context.refused_slots or self._locks.refuses(
+                context.keyspace, claim_of(context.keyspace, context.db_index, commands, context.version, watched)
+            ):
                 context.refused_slots.add(slot)
                 raise SlotError(slot)
 

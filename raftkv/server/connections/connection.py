@@ -58,6 +58,8 @@ MAX_PENDING: Final = 64
 JOINT_BYTES_MAX: Final = 256 * 1024
 COMMAND_BYTES: Final = 100
 """How much input may share one log entry on a shard with locks, and what each command counts besides its arguments."""
+JOINT_COMMANDS_MAX: Final = 2048
+"""The same limit in commands, for input that arrives at once. Those on a locked slot all take the slow path in apply."""
 BLOCKED_COPIES: Final = 4
 """A node keeps its client's blocked command, and the replicated ones of all members, of which there are usually three."""
 PENDING: Final = object()
@@ -322,7 +324,8 @@ class Connection(asyncio.Protocol):
     def _start(self, data: bytes) -> None:
         """Start the commands in ``data`` as they are, or else parse them and queue those that are now complete."""
         state, parser, socket_state = self.state, self.parser, self.client.socket_state
-        if state is FAST and self.dispatcher.run_scanned(data):
+        is_deep = len(data) > SMALL_BYTES and self._is_too_deep(data)
+        if state is FAST and not is_deep and self.dispatcher.run_scanned(data):
             socket_state.last_interaction = self.node.now
         elif state is not CLOSED:
             size = min(parser.buffered, parser.held_bytes) + len(data) if parser.buffered else len(data)
@@ -330,7 +333,9 @@ class Connection(asyncio.Protocol):
                 socket_state.commands += len(commands)
                 socket_state.last_interaction = self.node.now
                 size += OBJECT_BYTES * (len(commands) + sum(map(len, commands))) - parser.buffered
-                self._backlog.append((commands, data if parser.aligned else None, None, size))
+                starts = range(0, len(commands), JOINT_COMMANDS_MAX if is_deep else len(commands))
+                raw = data if parser.aligned and len(starts) == 1 else None
+                self._backlog += [(commands[at : at + starts.step], raw, None, size // len(starts)) for at in starts]
             if state in IDLE_STATES:
                 self._run_backlog()
             client = self.client
@@ -340,10 +345,20 @@ class Connection(asyncio.Protocol):
         if parser.error is not None or len(self.replies) + len(self._backlog) >= MAX_PENDING:
             self._set_reading(False)
 
+    @property
+    def _joins_writes(self) -> bool:
+        """Whether the writes in flight must share a log entry (:meth:`_run_backlog`)."""
+        return self.node.machine.transactions.locks.are_in_use
+
+    def _is_too_deep(self, data: bytes) -> bool:
+        """Return whether input must start in parts. A proxy's pipeline stays whole, as it stops at the first refusal."""
+        is_divisible = self._joins_writes and self.relay is None and not self.client.standalone
+        return is_divisible and data.count(b"\n*") > JOINT_COMMANDS_MAX
+
     def _keep_unread(self, data: bytes) -> bool:
         """Put input aside if it must wait for the requests in flight, and return whether it must."""
         has_writes = self.state in IDLE_STATES and self.replies.kind != READ
-        if not (self._unread or (has_writes and self.node.machine.transactions.locks.are_in_use)):
+        if not (self._unread or (has_writes and self._joins_writes)):
             return False
         self._unread += data
         self.enter(WAITING)
@@ -365,7 +380,7 @@ class Connection(asyncio.Protocol):
         self._in_backlog_loop = True
         backlog, room = self._backlog, 0 if self.replies else JOINT_BYTES_MAX
         while backlog and self.state is RUNNING:
-            if (self.replies or len(backlog) > 1) and self.node.machine.transactions.locks.are_in_use:
+            if (self.replies or len(backlog) > 1) and self._joins_writes:
                 commands = backlog[0][0]
                 room -= COMMAND_BYTES * len(commands) + sum(map(len, chain.from_iterable(commands)))
                 if room < 0 and self.replies and self.replies.kind != READ:

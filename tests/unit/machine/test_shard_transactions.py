@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest import mock
 
 import msgspec
 import pytest
@@ -13,7 +14,7 @@ from raftkv.machine.blocked_clients import ASK, LEAVE, NO_LOCK, WAITING
 from raftkv.machine.components import control_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import MEMORY, ceiling_group
-from raftkv.machine.shards import orders
+from raftkv.machine.shards import guard, orders
 from raftkv.machine.shards.directory import Directory, Shard
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.transaction_orders import (
@@ -122,6 +123,13 @@ def test_no_command_overtakes_a_refused_one_of_its_slot(shard):
     shard.prepare(1, "SET {t}a 1")
     replies = shard.run("INCR {t}b", "INCR {t}a", "INCR {t}b", "INCR other")
     assert [None if is_refused(reply) else reply for reply in replies] == [1, None, None, 1]
+
+
+def test_the_commands_behind_a_refused_one_need_no_claim(shard):
+    shard.prepare(1, "SET {t}a 1")
+    with mock.patch.object(guard, "claim_of", wraps=guard.claim_of) as claim_of:
+        assert all(map(is_refused, shard.run(*["INCR {t}a"] * 10)))
+    assert claim_of.call_count == 1
 
 
 def test_the_refused_slots_are_not_copied_for_each_refusal(shard):

@@ -212,6 +212,21 @@ def test_input_that_waited_for_a_write_is_parsed_if_the_proxy_tracks_its_keys(no
     assert node.requests[0].parsed == [[b"GET", b"b"]]
 
 
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_deep_pipeline_enters_the_log_of_a_shard_with_locks_in_parts(tmp_path, is_idle):
+    """Commands on a locked slot take the slow path, so one entry with all of them would pause the node."""
+    node = Host(tmp_path)
+    peer, sizes = node.connect(), []
+    node.machine.transactions.locks.are_in_use = True
+    for count in [9000] if is_idle else [3000] * 3:
+        peer.send(*["INCR a"] * count)
+    while node.requests:
+        sizes.append(sum(request.count for request in node.requests))
+        node.complete(*range(node.requests[0].count))
+    assert max(sizes) < 3000
+    assert peer.read().count(b":") == 9000
+
+
 def test_a_command_whose_client_leaves_before_its_task_starts_is_closed(tmp_path):
     async def scenario():
         peer, command = Host(tmp_path).connect(), asyncio.sleep(0)
