@@ -89,6 +89,8 @@ OVERLOADED: Final = (
 )
 NOW_SHARDED: Final = "the cluster has become sharded, so nothing was done; read RAFT.SLOTS and send RAFT.KEYSPACE ANY"
 """The refusal of every command after RAFT.KEYSPACE UNSHARDED, so that none overtakes one whose slot has moved."""
+BEHIND_REFUSAL: Final = "an earlier command has failed, so nothing was done; send RAFT.KEYSPACE UNSHARDED and try again"
+"""Likewise, so that none overtakes one that its client will send again."""
 
 
 SCRIPT_STOPPED: Final = "the script was stopped"

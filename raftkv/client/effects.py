@@ -85,6 +85,8 @@ class Outcome:
     sent: bool = True
     """False if no part of the payload can have reached the node."""
     connection: Any = None
+    is_ordered: bool = False
+    """Whether the node has agreed to run nothing behind a request that must be sent again."""
 
 
 Flow: TypeAlias = Generator[Effect, Outcome, None]

@@ -18,11 +18,11 @@ working node does not count against the deadline (:mod:`raftkv.client.liveness`)
 On a sharded cluster, :mod:`raftkv.client.router` chooses the shard of each attempt. With ``prefer_nearest``,
 :mod:`raftkv.client.nearest` chooses the node for the first attempt of a read.
 
-A refused command of a pipeline fails instead of being retried if a later write has run, or may have. Without shards, that
-applies only if they have a key in common, or one of them has none.
+A node runs nothing of a pipeline behind a command that must be sent again, so the client resends the rest in order.
+:func:`raftkv.client.router.keep_order` covers the nodes that do not promise that.
 
-Caveats: a refusal that is lost with its connection cannot prevent that retry. If the session has expired on the server,
-the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
+Caveat: if the session has expired on the server, the outcome of an in-doubt write cannot be recovered
+(SessionExpiredError).
 """
 
 from __future__ import annotations
@@ -55,10 +55,11 @@ from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import NOT_IN_TRANSACTION, Router, fail_overtaken, keep_key_order, keep_order, plain_owner
+from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_order, plain_owner
 from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
+    BEHIND_REFUSAL,
     NEEDS_OTHER_SLOTS,
     NO_DATABASE,
     NOW_SHARDED,
@@ -73,7 +74,7 @@ from raftkv.errors import (
 )
 from raftkv.protocol.command_encoder import encode_commands
 from raftkv.protocol.decoder import ResponseError
-from raftkv.routing.delivery import Failure, Next
+from raftkv.routing.delivery import IN_DOUBT, REFUSED, RESENT, Failure, Next
 from raftkv.routing.retries import Retries
 from raftkv.routing.slots import Redirect, parse_redirect
 
@@ -90,10 +91,6 @@ _BLOCKED_S_MIN: Final = 0.25
 """A blocking command that is redirected after this long had reached the right shard, so the redirect is no failure."""
 _PAUSES_S: Final = (*(BACKOFF_S_MIN * 2**failures for failures in range(6)), BACKOFF_S_MAX)
 
-_REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
-"""Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
-_IN_DOUBT: Final = frozenset({"UNKNOWN", "MISCONF"})
-"""Error codes meaning that the command may have happened: the node lost leadership or stopped while handling it."""
 _FULL: Final = "NOSPACE"
 """Error code for a full disk. The attempt did not happen, but an earlier attempt may have.
 
@@ -275,7 +272,7 @@ class Policy:
             if isinstance(reply, ResponseError):
                 if reply.code in _NO_ACCESS:
                     raise AuthError(reply.message, code=reply.code)
-                if reply.code in _REFUSED:
+                if reply.code in REFUSED:
                     raise NoLeaderError(str(reply))
                 db = self.options.db
                 if reply is replies[-2] and reply.code == "ERR" and isinstance(db, str) and db and ":" not in db:
@@ -296,10 +293,10 @@ class Policy:
 
     def with_assumption(self, effect: Exchange, connection: Any) -> Exchange:
         """Return ``effect``, or a copy that first tells the node whether ``connection`` assumes an unsharded cluster.
-        The caller drops that reply, which is an error from an earlier release.
+        The caller passes the outcome to :func:`note_assumption`.
         """
         assumes = effect.assumes_unsharded or (connection.assumes_unsharded and self.topology.seems_unsharded)
-        if assumes == connection.assumes_unsharded:
+        if assumes == connection.assumes_unsharded and not connection.is_stopped:
             return effect
         connection.assumes_unsharded, mode = assumes, pack((b"RAFT.KEYSPACE", b"UNSHARDED" if assumes else b"ANY"))
         return replace(effect, payload=mode + effect.payload, replies=effect.replies + 1)
@@ -411,7 +408,7 @@ class Policy:
             parts.append(PACKED_STATUS)
             count += 1
         exchange = Exchange(address, b"".join(parts), count, self.options.attempt_timeout_s, left_s)
-        assumes_unsharded = exchange.assumes_unsharded = (not is_routed or self.topology.seems_unsharded) and (
+        exchange.assumes_unsharded = (not is_routed or self.topology.seems_unsharded) and (
             len(chunk) > 1 or chunk[0].spans_shards or chunk[0].finds_keys
         )
         if blocking is not None:
@@ -435,8 +432,10 @@ class Policy:
             self._credit_blocked_time(budget, outcome, address, began, block_s)
         if check and len(outcome.replies) == count:
             self.topology.learn(address, outcome.replies[-1])
-        pending = self._handle_outcome(shard, chunk, outcome, first, address, budget, assumes_unsharded)
+        pending = self._handle_outcome(shard, chunk, outcome, first, address, budget)
         if pending:
+            if chunk[0].done:
+                budget.renew()
             if nearest:
                 self._blame_nearest(shard, address, budget.last_error)
             is_moved = self.topology.sharded and _is_redirect(budget.last_error)
@@ -452,6 +451,8 @@ class Policy:
             return [_start_over(chunk[0]), *later]
         elif later:
             budget.renew()
+            if chunk[-1].kind is RequestKind.READ and later[0].kind is _WRITE:  # see _split
+                budget.deadline += self.monotonic() - began
         return pending + later if later else pending
 
     def _handle_outcome(
@@ -462,11 +463,9 @@ class Policy:
         at: int,
         address: str,
         budget: RetryBudget,
-        assumed_unsharded: bool = False,
     ) -> list[Request]:
         """Give the requests their replies, which start at index ``at``. Return the requests that are not done."""
-        replies, pending, moved = outcome.replies, [], []
-        refused: dict[Request, ResponseError] = {}
+        replies, pending = outcome.replies, []
         for request in chunk:
             end = at + request.replies
             if end > len(replies):
@@ -477,22 +476,14 @@ class Policy:
                 if isinstance(reply, ResponseError):
                     is_queueing = request.atomic and reply is not replies[at + request.exec_at]
                     self._handle_error_reply(shard, request, reply, address, budget, is_queueing=is_queueing)
-                    if _may_be_overtaken(reply) and not (request.in_doubt or request.done):
-                        moved.append(request)
-                    if not request.done:
-                        refused[request] = reply
                 else:
                     request.finish(reply)
             if not request.done:
                 pending.append(request)
             at = end
-        if refused and len(chunk) > 1 and (self.topology.orders_pipelines or not self.topology.sharded):
-            applies = partial(self._is_from_failover, shard, address)
-            pending = fail_overtaken(chunk, refused, applies, by_key=not self.topology.sharded)
-        if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
-            pending = keep_key_order(chunk, moved)
-        if (moved and assumed_unsharded) or (pending and self.topology.orders_pipelines and not self._spreads_reads):
-            pending = keep_order(chunk, moved)
+        if pending and len(chunk) > 1:
+            is_whole = outcome.is_ordered or (self.topology.orders_pipelines and not self.topology.eventual)
+            pending = keep_order(chunk, is_ordered=outcome.is_ordered, by_key=not is_whole)
         if outcome.error is None:
             return pending or (_crowded_out(chunk, budget) if isinstance(chunk[-1].reply, ResponseError) else [])
         if isinstance(budget.last_error, ResponseError) and budget.last_error.code == NoLeaderError.code:
@@ -508,13 +499,6 @@ class Policy:
             return []
         self._note_failure(shard, address, outcome)
         return pending
-
-    def _is_from_failover(self, shard: Shard, address: str, reply: ResponseError) -> bool:
-        """Return whether a refusal is about the node, and not about slots, for which the router keeps the order."""
-        if (target := _redirect_in(reply, address)) is not None:
-            return not self.topology.sharded and target.address != address and target.address in shard.nodes.known
-        is_about_slots = _may_be_overtaken(reply) or is_stored_refusal(reply) or reply.message == NOW_SHARDED
-        return not is_about_slots and (reply.code in _REFUSED or reply.code in _IN_DOUBT)
 
     def _missed_shards(self, request: Request, address: str, replies: Sequence[Any]) -> bool:
         """Return whether a command for all keys has reached only one shard, because the cluster has become sharded.
@@ -551,7 +535,11 @@ class Policy:
         code = reply.code
         # A node that is unsharded again lets a command block in its log, and refuses it at the next add.
         may_be_outdated = not request.whole_keyspace or (request.block_s > 0 and not request.has_left_slots)
-        if code in _REFUSED and (request.in_doubt or _TOO_LARGE not in reply.message):
+        if reply.message == BEHIND_REFUSAL:
+            budget.last_error = budget.last_error or reply
+            if request.session is not shard.session:  # it may have expired, and the new one would then overtake it
+                request.start_anew_after(Failure.DECLINED)
+        elif code in REFUSED and (request.in_doubt or _TOO_LARGE not in reply.message):
             budget.last_error = reply
             self._redirected(shard, request, reply, address)
             # A coordinator's TRYAGAIN may come from any shard, and so says nothing about the session.
@@ -575,7 +563,7 @@ class Policy:
             budget.last_error = reply
         elif request.in_doubt and reply.message.endswith(NO_DATABASE):
             request.reject(reply)
-        elif code in _IN_DOUBT:
+        elif code in IN_DOUBT:
             budget.last_error = reply
             shard.nodes.failed(address)  # it stopped, or has just lost its leadership
             self._handle_lost_reply(request, reply)
@@ -786,7 +774,7 @@ class Policy:
                 return False
             if request.atomic and reply is None:
                 reply = WatchError()
-            elif isinstance(reply, ResponseError) and reply.code in _REFUSED:
+            elif isinstance(reply, ResponseError) and reply.code in REFUSED:
                 self._redirected(shard, request, reply, address)
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
             elif (
@@ -796,7 +784,7 @@ class Policy:
             ):
                 self._doubt_map(shard)
                 reply = NoLeaderError(f"the transaction did not happen, as the shards have changed: {reply}")
-            elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
+            elif isinstance(reply, ResponseError) and reply.code in IN_DOUBT:
                 shard.nodes.failed(address)
                 if request.kind is RequestKind.WRITE:
                     reply = UnknownOutcomeError(f"the transaction may have taken effect: {reply}")
@@ -812,10 +800,34 @@ class Policy:
         return False
 
 
+def note_assumption(outcome: Outcome, connection: Any, *, was_sent: bool) -> None:
+    """Take the reply that :meth:`Policy.with_assumption` has added, which is an error from an earlier release, and note
+    whether the node now refuses the connection's commands.
+    """
+    if was_sent and outcome.replies:
+        connection.is_ordered = connection.assumes_unsharded and not isinstance(outcome.replies[0], ResponseError)
+        outcome.replies = outcome.replies[1:]
+    outcome.is_ordered = connection.is_ordered
+    connection.is_stopped = connection.is_ordered and any(
+        isinstance(reply, ResponseError) and reply.code in RESENT for reply in outcome.replies
+    )
+
+
 def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]]:
-    """Return the longest prefix of ``waiting`` that fits in one exchange, and the rest. One request always fits."""
+    """Return the longest prefix of ``waiting`` that fits in one exchange, and the rest. One request always fits.
+
+    A write waits for the reads that it could affect, because those run again if their replies are lost.
+    """
     commands = size = 0
+    read: set[bytes | None] = set()  # None stands for any key
+    has_writes = any(request.kind is _WRITE for request in waiting[1:EXCHANGE_COMMANDS_MAX])
     for at, request in enumerate(waiting):
+        if has_writes and (read or request.kind is RequestKind.READ):
+            keys: set[bytes | None] = {None} if request.finds_keys else {*request.keys} or {None}
+            if request.kind is RequestKind.READ:
+                read |= keys
+            elif request.kind is _WRITE and (None in read or None in keys or not read.isdisjoint(keys)):
+                return waiting[:at], list(waiting[at:])
         commands += request.replies
         for argv in request.commands:
             size += sum(map(len, argv))
@@ -882,13 +894,6 @@ def _has_crossed_slots(request: Request, reply: ResponseError) -> bool:
     if reply.code != "CROSSSLOT" or (request.is_script and not reply.message.startswith("Keys in request")):
         return False
     return request.crosses_slots or (request.may_cross_slots and reply.message.endswith(NEEDS_OTHER_SLOTS))
-
-
-def _may_be_overtaken(reply: ResponseError) -> bool:
-    """Return whether the node goes on with the later requests of an exchange after it has refused one like this."""
-    if reply.message.endswith(NEEDS_OTHER_SLOTS):
-        return True
-    return reply.code in {"MOVED", "CROSSSLOT"} or (reply.code == "TRYAGAIN" and "would reorder" in reply.message)
 
 
 def _is_redirect(reply: object) -> bool:

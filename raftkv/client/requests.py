@@ -11,7 +11,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, with_timeout
-from raftkv.client.key_slots import SCRIPTS, finds_keys, slots_of
+from raftkv.client.key_slots import SCRIPTS, finds_keys, keys_of, slots_of
 from raftkv.client.nodes import STATUS
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
@@ -96,8 +96,6 @@ class Request(Delivery):
     """The unfinished RAFT.PIPELINE that begins with this request, and all that it stands for."""
     has_left_slots: bool = False
     """Whether a shard has found, while running it, that it needs other slots, as a script or a hook may."""
-    is_overtaken: bool = False
-    """Whether it was refused for its slot, and a later write of its pipeline has run."""
     names_attempt: bool = False
     """Whether FIRST or RETRY takes the place of ALL, as it may for a blocking command in a session."""
     spans_shards: bool = False
@@ -120,6 +118,11 @@ class Request(Delivery):
         if self.known_slots is None:
             self.known_slots = slots_of(self.commands, self.slot_of)
         return self.known_slots
+
+    @property
+    def keys(self) -> set[bytes]:
+        """The keys that the commands name."""
+        return {key for argv in self.commands for key in keys_of(argv)}
 
     def place(self, slot_of: SlotOf) -> None:
         """Adopt the client's placement rules. A request in doubt is repeated as it was sent."""

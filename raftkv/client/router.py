@@ -9,7 +9,8 @@ A pipeline takes effect in order. Its consecutive data commands are one transact
 overtake. If they change shards only a few times, each *stretch* for one shard is one, which needs no lock. A transaction
 that is refused, as for full memory or by a hook, is halved until each command gets its own reply. Below cluster version
 11, and for reads that may be stale, the shards work concurrently, and order is kept only for each key. A pipeline for an
-unsharded cluster is sent as it is, after RAFT.KEYSPACE UNSHARDED, so that a node refuses it once there are shards.
+unsharded cluster is sent as it is, after RAFT.KEYSPACE UNSHARDED, so that a node runs nothing behind a refusal, and
+nothing once there are shards.
 
 A command that is sent alone goes to the shard of its declared keys, and again as a transaction across shards if it is rolled
 back there because a script or a hook needs others.
@@ -17,21 +18,21 @@ back there because a script or a hook needs others.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping, Sequence
-from itertools import chain, count, dropwhile, groupby, islice, takewhile
+from collections.abc import Callable, Generator, Sequence
+from itertools import chain, count, groupby, islice, takewhile
 from random import Random
 from typing import Final, TypeAlias
 
 from raftkv.client.command_table import DATA_READS, DATA_WRITES, WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
 from raftkv.client.errors import CrossSlotError, ResponseError, typed_error
-from raftkv.client.key_slots import ONE_KEY_AT, SCRIPTS, keys_of
+from raftkv.client.key_slots import ONE_KEY_AT, SCRIPTS
 from raftkv.client.kinds import KILLS, ORDINARY, full_name
 from raftkv.client.legacy.version9_spanning import MERGED, gather
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind, pack
 from raftkv.client.topology import READ_MAP, Shard, Topology
-from raftkv.errors import AuthError, BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import AuthError, BusyError, RaftKVError
 from raftkv.routing.delivery import Failure
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
@@ -90,8 +91,6 @@ class Router:
                 request.place(slot_of := topology.slot_of)
             if first.joined is not None:
                 yield from self._finish_joined(*first.joined)
-            elif first.is_overtaken and topology.orders_pipelines:
-                first.reject(BusyError("not run: the cluster has become sharded, and a later command has run"))
             elif first.spans_shards:
                 yield from self._span(first)
             elif at + 1 == len(requests):
@@ -309,7 +308,7 @@ class Router:
 def plain_owner(topology: Topology, request: Request) -> Shard | None:
     """Return where a :class:`Router` would send a new command with one key, which saves creating one. Otherwise None."""
     argv = request.commands[0]
-    is_new = request.session is None and request.joined is None and not (request.done or request.is_overtaken)
+    is_new = request.session is None and request.joined is None and not request.done
     if not is_new or request.atomic or topology.eventual or not topology.has_current_map:
         return None
     request.place(topology.slot_of)
@@ -326,13 +325,7 @@ def joinable(waiting: Sequence[Request]) -> Sequence[Request]:
         is_script = name in SCRIPTS
         has_scripts |= is_script
         is_new = request.session is None and not (request.done or request.in_doubt or request.whole_keyspace)
-        if (
-            not is_new
-            or request.atomic
-            or request.is_overtaken
-            or name not in _JOINABLE
-            or not (is_script or len(request.slots) == 1)
-        ):
+        if not is_new or request.atomic or name not in _JOINABLE or not (is_script or len(request.slots) == 1):
             return waiting[:at]
         if at and (
             size > JOINED_BYTES_MAX or (has_scripts and at >= SCRIPTS_MAX) or (calls_digest and name == b"EVAL")
@@ -347,76 +340,27 @@ def _is_keyless(request: Request) -> bool:
     return not (request.done or request.slots or request.finds_keys or request.spans_shards or request.whole_keyspace)
 
 
-def fail_overtaken(
-    chunk: Sequence[Request],
-    refused: Mapping[Request, ResponseError],
-    applies: Callable[[ResponseError], bool],
-    *,
-    by_key: bool,
-) -> list[Request]:
-    """Fail the ``refused`` requests whose retry would follow a later write, if this rule ``applies`` to their refusal. Have
-    the reads behind a retry run again. Return the requests that are not done.
+def keep_order(chunk: Sequence[Request], *, is_ordered: bool, by_key: bool) -> list[Request]:
+    """Return the requests of an exchange that are to be sent again: those that are not done, and the reads behind them.
 
-    With ``by_key``, only requests with a common key keep their order, so that a bulk load outlasts an overload.
+    A write cannot be taken back, so a request that one has overtaken fails instead of running out of order. With ``by_key``,
+    only a write to one of its keys counts. Unless the node ``is_ordered``, so does one that may have overtaken it.
     """
-    has_run, may_have_run = set[bytes | None](), set[bytes | None]()  # None stands for all keys
-    precedes_write = False
-
-    def overlap(keys: set[bytes | None], later: set[bytes | None]) -> bool:
-        return bool(later) and (None in keys or None in later or not keys.isdisjoint(later))
-
-    for request in reversed(chunk):
-        reply = refused.get(request)
-        named = [keys_of(argv) if by_key else () for argv in request.commands]
-        keys: set[bytes | None] = {*chain(*named)} if all(named) else {None}
-        # Requests without a known outcome have run in order, as far as they have run.
-        if reply is not None:
-            is_unknown = reply.code in {"UNKNOWN", "MISCONF"}
-        else:
-            is_unknown = not request.done or isinstance(request.reply, UnknownOutcomeError)
-        is_overtaken = overlap(keys, has_run) or (overlap(keys, may_have_run) and not is_unknown)
-        if reply is not None and applies(reply) and is_overtaken:
-            error = BusyError if reply.code == BusyError.code else NoLeaderError
-            request.reject(error(f"not retried, because a later command of the pipeline may have run: {reply}"))
-        has_result = reply is None and not (isinstance(request.reply, RaftKVError) and request.reply.definite)
-        is_write = request.kind is not RequestKind.READ
-        if is_write and is_unknown:
-            may_have_run |= keys
-        elif has_result and not is_unknown and (is_write or precedes_write):  # such a read cannot run again
-            has_run |= keys
-        precedes_write |= is_write and request.done
-    is_retried = any(applies(reply) for request, reply in refused.items() if not request.done)
-    return keep_order(chunk, ()) if is_retried else [request for request in chunk if not request.done]
-
-
-def keep_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:
-    """Mark the ``moved`` requests that a write has overtaken, and have the reads that have overtaken any other request
-    run again. Return the requests that are not done.
-    """
-    end = max((at for at, item in enumerate(chunk, 1) if item.done and item.kind is not RequestKind.READ), default=0)
-    for request in {*chunk[:end]}.intersection(moved):
-        request.is_overtaken = True
-    for request in dropwhile(lambda item: item.done, chunk[end:]):
-        request.done = False
-    return [request for request in chunk if not request.done]
-
-
-def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:
-    """Handle the requests that overtook a redirected one with the same key, and return the requests that are not done.
-
-    That happens if a move is aborted, or a lock released, between two requests of one exchange. A read that overtook runs
-    again. A write cannot be taken back, so the redirected request fails instead of running out of order.
-    """
-    refused: dict[bytes, list[Request]] = {}
-    is_moved = set(moved)
+    waiting: dict[bytes, list[Request]] = {}
+    is_behind = False
     for request in chunk:
-        keys = {key for argv in request.commands for key in keys_of(argv)}
-        has_overtaken = request.done and not isinstance(request.reply, RaftKVError) and not keys.isdisjoint(refused)
-        if request in is_moved or (has_overtaken and request.kind is RequestKind.READ):
-            request.done = False
+        keys = request.keys if by_key else {b""}
+        request.done &= not (is_behind and request.kind is RequestKind.READ)
+        has_failed = isinstance(request.reply, RaftKVError) and (request.reply.definite or request.in_doubt)
+        has_run = request.done and not has_failed
+        if has_run or (request.in_doubt and not is_ordered):
+            for earlier in chain.from_iterable(waiting.pop(key, ()) for key in keys):
+                if not earlier.done and (
+                    has_run or not earlier.in_doubt
+                ):  # those in doubt have run in order, if at all
+                    earlier.reject(BusyError("not retried, because a later command of the pipeline may have run"))
+        if not request.done:
+            is_behind = True
             for key in keys:
-                refused.setdefault(key, []).append(request)
-        elif has_overtaken:
-            for earlier in chain.from_iterable(refused.pop(key, ()) for key in keys):
-                earlier.finish(BusyError("not run: its key was locked or about to move, and a later command has run"))
+                waiting.setdefault(key, []).append(request)
     return [request for request in chunk if not request.done]

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from raftkv.client.batching import Batch, Batcher
 from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
-from raftkv.client.policy import Policy
+from raftkv.client.policy import Policy, note_assumption
 from raftkv.client.pool import Slots, Waiter
 from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
@@ -111,7 +111,7 @@ class Connection:
         self._closed = False
         self._parser = ReplyParser()
         self._address = address
-        self.assumes_unsharded = False
+        self.assumes_unsharded = self.is_ordered = self.is_stopped = False
 
     def exchange(self, payload: bytes, count: int, until: float) -> Outcome:
         """Send ``payload``, read ``count`` replies before ``until`` (monotonic seconds)."""
@@ -253,7 +253,7 @@ class Pool:
                 until = min(until, time.monotonic() + effect.timeout_s)
             sent = self._policy.with_assumption(effect, connection)
             outcome = self._exchange(connection, sent, until)
-            outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
+            note_assumption(outcome, connection, was_sent=sent is not effect)
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = effect.reuse

@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftkv.client.batching import Batch, Batcher, Caller
 from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
-from raftkv.client.policy import Policy
+from raftkv.client.policy import Policy, note_assumption
 from raftkv.client.pool import Slots
 from raftkv.client.sockets import READ_BYTES, connection_error, excuse_short_timeout, split_address, surplus_outcome
 from raftkv.errors import BusyError, ProtocolError, RaftKVError
@@ -84,7 +84,7 @@ class Connection:
         self._plain = self._transport.get_extra_info("sslcontext") is None
         self._parser = ReplyParser()
         self._address = address
-        self.assumes_unsharded = False
+        self.assumes_unsharded = self.is_ordered = self.is_stopped = False
 
     @classmethod
     async def open(cls, address: str, until: float, tls: SSLContext | None = None) -> Connection:
@@ -210,7 +210,7 @@ class Pool:
                 until = min(until, now() + effect.timeout_s)
             sent = self._policy.with_assumption(effect, connection)
             outcome = await self._exchange(connection, sent, until)
-            outcome.replies = outcome.replies if sent is effect else outcome.replies[1:]
+            note_assumption(outcome, connection, was_sent=sent is not effect)
             if outcome.error is not None:
                 return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = effect.reuse

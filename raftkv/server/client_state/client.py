@@ -11,8 +11,9 @@ from typing import Final, TypeAlias
 from raftkv.access.permissions import Rights
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
-from raftkv.errors import NO_DATABASE, CommandError
+from raftkv.errors import NO_DATABASE, CommandError, RaftKVError
 from raftkv.fast import ClientSocket
+from raftkv.routing.delivery import RESENT
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 from raftkv.server.client_state.memory import Recipient
 from raftkv.server.client_state.resolved import ResolvedCommand
@@ -173,7 +174,9 @@ class Client:
     strict_scripts: bool = False
     """Set by RAFT.KEYSPACE STRICT."""
     assumes_unsharded: bool = False
-    """Set by RAFT.KEYSPACE UNSHARDED."""
+    """Set by RAFT.KEYSPACE UNSHARDED, which also asks that no command overtake one that the client will send again."""
+    is_stopped: bool = False
+    """Whether such a command has failed since. The later ones are refused until the client sets the mode again."""
     whole_keyspace: bool = False
     """Whether the client has sent RAFT.KEYSPACE ALL on the client port."""
     is_first_attempt: bool | None = None
@@ -294,6 +297,12 @@ class Client:
     def no_database_error(self) -> CommandError:
         """Return the reply to a data command while :attr:`deselected` is set."""
         return CommandError(f"{self.deselected}, {NO_DATABASE}")
+
+    def note_error(self, error: RaftKVError) -> None:
+        """Stop the pipeline if ``error`` has its command sent again. That never happens after WATCH."""
+        if self.assumes_unsharded and error.code in RESENT and not (self.is_stopped or self.watches):
+            self.is_stopped = True
+            self.refresh_dispatch()
 
     def copy_handshake(self, source: Client) -> None:
         """Copy the handshake state (name, user, protocol, database, library) from ``source``."""

@@ -144,6 +144,11 @@ class PendingRequest:
         """Whether all earlier requests of the same sender have completed."""
         return True
 
+    @property
+    def is_behind_refusal(self) -> bool:
+        """Whether it must not run, because it could overtake a request that its client will send again."""
+        return False
+
     def before_read(self) -> None:
         """Note the state that a read is about to see. A long one is completed after further entries."""
 

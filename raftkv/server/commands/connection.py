@@ -175,6 +175,7 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     client.no_evict = client.readonly = client.asking = client.redirect = client.is_cluster_manager = False
     client.replica = None
     client.script_debug = client.whole_keyspace = client.strict_scripts = client.assumes_unsharded = False
+    client.is_stopped = False
     client.consistency = LINEARIZABLE
     client.reply_on = True
     client.reply_skip = 0

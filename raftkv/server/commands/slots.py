@@ -74,11 +74,13 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
     "does. SHARD returns to the rules of Redis Cluster. STRICT does too, but rolls back a script that would take one "
     "shard's keys for all keys. FIRST and RETRY are like ALL, and say whether a blocking command in a session is sent "
     "for the first time; a pop may then be redirected to the shard of any of its keys. Independently of these, "
-    "UNSHARDED has the connection's commands refused once the cluster is sharded, and ANY ends that.",
+    "UNSHARDED has the connection's commands refused once the cluster is sharded, or from a temporary error until "
+    "it is sent again. ANY ends that.",
 )
 def raft_keyspace(context: ServerContext, argv: Argv) -> Reply:
     if (mode := argv[1].upper()) in {b"UNSHARDED", b"ANY"}:
         context.client.assumes_unsharded = mode == b"UNSHARDED" and not context.client.standalone
+        context.client.is_stopped = False
         return OK
     if mode not in {b"ALL", b"SHARD", b"STRICT", b"FIRST", b"RETRY"}:
         raise syntax_error()

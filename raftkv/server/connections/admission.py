@@ -26,7 +26,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler, not_alone_error
 from raftkv.commands.registry import Argv, Command, unknown_command_message
 from raftkv.commands.scripts.evaluation import no_debugger_error
-from raftkv.errors import NOW_SHARDED, AuthError, BusyError, CommandError, RaftKVError, refused_retry
+from raftkv.errors import BEHIND_REFUSAL, NOW_SHARDED, AuthError, BusyError, CommandError, RaftKVError, refused_retry
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.batch import SESSION_ID_BYTES, WATCH, SessionRequest
 from raftkv.machine.packed import key_positions
@@ -82,6 +82,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         )
     if _has_missed_sharding(node, client) and not _may_miss_sharding(client, command):
         raise BusyError(NOW_SHARDED)
+    if client.is_stopped and command.name not in _TELL_OF_SHARDS:
+        raise BusyError(BEHIND_REFUSAL)
     if client.deselected:
         _check_deselected(node, client, resolved)
     if client.transaction is not None and ("no_multi" in command.flags or selects_branch(command, argv)):
@@ -213,7 +215,7 @@ def allows_fast_path(node: ConnectionHost, client: Client) -> bool:
     return (
         client.authenticated
         and client.transaction is None
-        and not (client.in_subscribed_mode or client.script_debug or client.deselected)
+        and not (client.in_subscribed_mode or client.script_debug or client.deselected or client.is_stopped)
         and not _has_missed_sharding(node, client)
         and (node.access.up_to_date or (client.eventual and not node.access.lacks_users))
     )

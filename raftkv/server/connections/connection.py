@@ -348,7 +348,7 @@ class Connection(asyncio.Protocol):
     @property
     def _joins_writes(self) -> bool:
         """Whether the writes in flight must share a log entry (:meth:`_run_backlog`)."""
-        return self.node.machine.transactions.locks.are_in_use
+        return self.client.assumes_unsharded or self.node.machine.transactions.locks.are_in_use
 
     def _is_too_deep(self, data: bytes) -> bool:
         """Return whether input must start in parts. A proxy's pipeline stays whole, as it stops at the first refusal."""
@@ -372,7 +372,8 @@ class Connection(asyncio.Protocol):
         example because a command has to wait.
 
         On a shard with locks, only the writes that start in one call may be in flight together. They share a log entry,
-        so that no lock can refuse one of them and be released before the next.
+        so that no lock can refuse one of them and be released before the next. The same holds after RAFT.KEYSPACE
+        UNSHARDED, so that no write is on its way when an earlier one fails.
         """
         self.state = RUNNING
         if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
@@ -562,6 +563,7 @@ class Connection(asyncio.Protocol):
         """Send the reply to a slow-path command, unless CLIENT REPLY suppresses it."""
         if isinstance(value, RaftKVError):
             self.node.metrics.error(value.code)
+            self.client.note_error(value)
         if self.is_next_muted():
             return
         if exceeds((value,), self.output.max_reply_bytes):

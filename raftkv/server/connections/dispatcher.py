@@ -26,7 +26,7 @@ from raftkv.access.scripts import ask_for_reads, no_rights_error
 from raftkv.branches.table import branch_id
 from raftkv.commands.registry import TABLE, Argv, lookup
 from raftkv.commands.slots import reads_all_shards, slots_of, writes_all_shards
-from raftkv.errors import AuthError, NoLeaderError, RaftKVError
+from raftkv.errors import AuthError, BusyError, NoLeaderError, RaftKVError
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.runner import GENERAL_PATH_MAX
@@ -300,8 +300,8 @@ class Dispatcher:
         self.node.access.record_denial(client, error)
         if client.transaction is not None:
             client.transaction_failed = True
-            is_acl_error = error is self._catch_up_error or isinstance(error, AuthError)
-            if is_acl_error and resolved is not None and ends_transaction(resolved):
+            is_refusal = error is self._catch_up_error or isinstance(error, AuthError | BusyError)
+            if is_refusal and resolved is not None and ends_transaction(resolved):
                 leave_transaction(client)
                 self.connection.select_paths()
         self._end_caching_choice()

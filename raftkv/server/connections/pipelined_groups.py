@@ -98,3 +98,4 @@ class PipelinedGroup(PendingPipeline):
         account.record_command(last, self._started, error or value, client)
         if error is not None:
             node.metrics.error(error.code)
+            client.note_error(error)

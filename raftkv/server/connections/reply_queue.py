@@ -140,6 +140,10 @@ class PendingPipeline(PendingRequest):
     def is_first(self) -> bool:
         return self._queue[0] is self
 
+    @property
+    def is_behind_refusal(self) -> bool:
+        return self.client.is_stopped
+
     def before_read(self) -> None:
         if self.cached_reads is not None and self.is_local_read:
             self.cached_reads.renew()

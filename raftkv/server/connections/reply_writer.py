@@ -238,6 +238,8 @@ class ReplyWriter:
         try:
             if result.errors:
                 self.node.account.record_errors(result.errors)
+                for _, error in result.errors:
+                    self.client.note_error(error)
             if result.size <= min(len(result.replies), self.max_reply_bytes):
                 return result.replies
             self.flush()  # the earlier replies may acknowledge writes

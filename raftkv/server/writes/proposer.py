@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from raftkv.consensus.pacing import pause_s
 from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
-from raftkv.errors import BusyError, RaftKVError
+from raftkv.errors import BEHIND_REFUSAL, BusyError, RaftKVError
 from raftkv.machine.batch import ALARM, DIGEST, Group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
@@ -128,8 +128,8 @@ class Proposer:
         if request.raw is None:
             request.raw = encode_commands(request.commands)
         size = len(request.raw)
-        if size > ENTRY_BYTES_MAX:
-            request.fail(too_large(size))
+        if size > ENTRY_BYTES_MAX or request.is_behind_refusal:
+            request.fail(too_large(size) if size > ENTRY_BYTES_MAX else BusyError(BEHIND_REFUSAL))
             return
         if self._waiting_bytes + size > self._pending_bytes_max:
             if request.is_shared:  # some of its clients may still fit
@@ -322,9 +322,12 @@ class Proposer:
 
 def joins_previous(request: PendingRequest, size: int, machine: StateMachine) -> bool:
     """Return whether a request must share its entry, which would then have ``size`` bytes, with the previous one of its
-    connection. Between two entries, the lock that has refused that one could be released.
+    connection. Between two entries, the lock that has refused that one could be released, or an overload end.
     """
-    return machine.transactions.locks.are_in_use and not request.is_first and size < ENTRY_BYTES_MAX // 2
+    is_ordered = request.client is not None and request.client.assumes_unsharded
+    return (
+        (is_ordered or machine.transactions.locks.are_in_use) and not request.is_first and size < ENTRY_BYTES_MAX // 2
+    )
 
 
 def too_large(size: int) -> RaftKVError:

@@ -57,6 +57,12 @@ def test_the_shards_work_concurrently_beside_one_of_an_earlier_release(driver):
     assert isinstance(effect, Exchanges)
 
 
+def test_a_bulk_load_of_an_eventual_database_is_retried(driver):
+    driver.policy.topology.eventual = True
+    busy, requests = ResponseError("TRYAGAIN busy"), [write("SET", key, "v") for key in "bc"]
+    assert driver.run(requests, [busy, b"OK"], [b"OK"]) == [b"OK", b"OK"]
+
+
 def test_a_command_that_was_overtaken_during_the_first_add_fails_and_later_reads_run_again(driver):
     """Only a node that lags behind the whole start of the add lets such a pipeline in."""
     topology, requests = driver.policy.topology, [write("INCR", "b"), write("INCR", "c"), write("INCR", "b"), read()]
@@ -64,7 +70,7 @@ def test_a_command_that_was_overtaken_during_the_first_add_fails_and_later_reads
     flow = driver.policy.run(requests)
     assert next(flow).assumes_unsharded
     topology.sharded = True
-    flow.send(Outcome([MOVED_TO_SELF, 1, MOVED_TO_SELF, b"old"]))
+    flow.send(Outcome([MOVED_TO_SELF, 1, MOVED_TO_SELF, b"old"], is_ordered=True))
     flow.close()
     assert [request.done for request in requests] == [True, True, False, False]
     assert isinstance(requests[0].reply, BusyError)

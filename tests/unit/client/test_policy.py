@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,7 +13,7 @@ from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpi
 from raftkv.client.nodes import LEADER_CHECK_S
 from raftkv.client.policy import BACKOFF_S_MAX, BACKOFF_S_MIN, Options
 from raftkv.client.requests import OUTSTANDING_MAX, Request, RequestKind
-from raftkv.errors import AuthError, BusyError, NodeStoppedError, NoLeaderError, UnknownOutcomeError
+from raftkv.errors import BEHIND_REFUSAL, AuthError, BusyError, NodeStoppedError, NoLeaderError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
 from tests.unit.client.policy_driver import SESSION, PolicyDriver, commands_of, other, read, write
 from tests.unit.examples import examples
@@ -598,28 +600,36 @@ def test_a_lost_write_stays_unknown_if_its_branch_is_gone(refusal):
 UNKNOWN = ResponseError("UNKNOWN the leader did not answer")
 
 
-@pytest.mark.parametrize("later", [write, other])
-@pytest.mark.parametrize(
-    ("first", "refusal", "kind"),
-    [
-        (write, DOWN, NoLeaderError),
-        (write, ResponseError("TRYAGAIN too many writes"), BusyError),
-        (write, UNKNOWN, UnknownOutcomeError),
-        (lambda: read("GET", "n"), DOWN, NoLeaderError),
-        (lambda: read("GET", "n"), ResponseError("MOVED 1 b:2"), NoLeaderError),
-    ],
-)
-def test_a_refused_command_does_not_run_after_a_later_one(first, refusal, kind, later):
-    driver = PolicyDriver()
-    driver.run([write()], [SESSION], [1])
-    error, reply, last = driver.run([first(), later(), write()], [refusal, b"OK", DOWN], [2])
+BUSY = ResponseError("TRYAGAIN too many writes")
+BEHIND = ResponseError(f"TRYAGAIN {BEHIND_REFUSAL}")
+
+
+@pytest.mark.parametrize(("refusal", "kind"), [(DOWN, BusyError), (BUSY, BusyError), (UNKNOWN, UnknownOutcomeError)])
+def test_a_refused_command_does_not_run_after_a_later_one(refusal, kind):
+    error, reply, last = PolicyDriver().run([write(), write(), write()], [SESSION], [refusal, b"OK", DOWN], [2])
     assert (type(error), reply, last) == (kind, b"OK", 2)
 
 
 @pytest.mark.parametrize("outcome", [[DOWN, UNKNOWN], Outcome([DOWN], LOST)])
 def test_a_refused_command_does_not_run_after_one_that_may_have_run(outcome):
     error, reply = PolicyDriver().run([write(), write()], [SESSION], outcome, [1])
-    assert (type(error), reply) == (NoLeaderError, 1)
+    assert (type(error), reply) == (BusyError, 1)
+
+
+def test_a_node_that_keeps_the_order_has_run_nothing_behind_a_refusal():
+    outcome = Outcome([DOWN], LOST, is_ordered=True)
+    assert PolicyDriver().run([write(), write()], [SESSION], outcome, [1, 2]) == [1, 2]
+
+
+def test_the_commands_behind_an_expired_session_all_move_to_the_new_one():
+    driver, expired = PolicyDriver(), Outcome([ResponseError("SESSIONEXPIRED gone"), BEHIND], is_ordered=True)
+    assert driver.run([write(), write()], [b"old"], expired, [b"new"], [1, 2]) == [1, 2]
+    assert [words.split()[2] for words in driver.sent[-1][1][:2]] == ["new", "new"]
+
+
+def test_the_error_at_the_deadline_names_the_first_refusal():
+    errors = PolicyDriver(deadline_s=0.001).run([write(), write()], [SESSION], [BUSY, BEHIND])
+    assert all("too many writes" in str(error) for error in errors)
 
 
 @pytest.mark.parametrize("outcome", [[DOWN, DOWN], [UNKNOWN, DOWN], [UNKNOWN, UNKNOWN], Outcome([UNKNOWN], LOST)])
@@ -631,13 +641,29 @@ def test_a_read_that_overtook_a_refused_write_runs_again():
     assert PolicyDriver().run([write(), read()], [SESSION], [DOWN, b"0"], [1, b"1"]) == [1, b"1"]
 
 
-def test_a_bulk_load_of_different_keys_outlasts_an_overload():
+def test_a_bulk_load_of_different_keys_outlasts_an_overload_of_an_earlier_release():
     pipeline = [write("SET", key, "v") for key in "abc"]
-    busy = ResponseError("TRYAGAIN too many writes")
-    assert PolicyDriver().run(pipeline, [SESSION], [busy, 2, busy], [1, 3]) == [1, 2, 3]
+    assert PolicyDriver().run(pipeline, [SESSION], [BUSY, 2, BUSY], [1, 3]) == [1, 2, 3]
 
 
-def test_a_refused_write_does_not_run_after_a_read_of_its_key_that_cannot_be_repeated():
-    pipeline = [write("INCR", "a"), read("GET", "a"), write("INCR", "b")]
-    error, *replies = PolicyDriver().run(pipeline, [SESSION], [DOWN, b"0", 1])
-    assert (type(error), replies) == (NoLeaderError, [b"0", 1])
+@pytest.mark.parametrize(("first", "later"), [("GET a", "DEL a"), ("KEYS *", "DEL a"), ("GET a", "EVAL s 1 b")])
+def test_a_read_whose_reply_is_lost_does_not_see_a_later_write(first, later):
+    driver = PolicyDriver()
+    assert driver.run([read(*first.split()), write(*later.split())], LOST, [b"x"], [SESSION], [1]) == [b"x", 1]
+    assert [commands for _, commands in driver.sent[:2]] == [[first]] * 2
+
+
+def test_the_round_trips_between_reads_and_writes_do_not_count_against_the_deadline():
+    driver, requests = PolicyDriver(), [item for _ in range(20) for item in (write(), read("GET", "n"))]
+    driver.run([write()], [SESSION], [1])
+    flow = driver.policy.run(requests)
+    effect = next(flow)
+    with suppress(StopIteration):
+        while True:
+            driver.clock.now += 1
+            effect = flow.send(Outcome([1] * effect.replies))
+    assert [request.reply for request in requests] == [1] * 40
+
+
+def test_a_read_shares_its_exchange_with_writes_to_other_keys():
+    assert PolicyDriver().run([read("GET", "a"), write("DEL", "b")], [SESSION], [b"x", 1]) == [b"x", 1]
