@@ -346,24 +346,26 @@ class Connection(asyncio.Protocol):
             self._set_reading(False)
 
     @property
-    def _joins_writes(self) -> bool:
-        """Whether the writes in flight must share a log entry (:meth:`_run_backlog`)."""
-        return self.client.assumes_unsharded or self.node.machine.transactions.locks.are_in_use
+    def _joint_bytes(self) -> int:
+        """How much input may be in flight if the writes must share a log entry (:meth:`_run_backlog`), or else 0."""
+        if self.client.assumes_unsharded:
+            return self._settings.max_batch_bytes
+        return JOINT_BYTES_MAX if self.node.machine.transactions.locks.are_in_use else 0
 
     def _is_too_deep(self, data: bytes) -> bool:
         """Return whether input must start in parts. A proxy's pipeline stays whole, as it stops at the first refusal."""
-        is_divisible = self._joins_writes and self.relay is None and not self.client.standalone
+        is_divisible = self._joint_bytes > 0 and self.relay is None and not self.client.standalone
         return is_divisible and data.count(b"\n*") > JOINT_COMMANDS_MAX
 
     def _keep_unread(self, data: bytes) -> bool:
         """Put input aside if it must wait for the requests in flight, and return whether it must."""
         has_writes = self.state in IDLE_STATES and self.replies.kind != READ
-        if not (self._unread or (has_writes and self._joins_writes)):
+        if not (self._unread or (has_writes and self._joint_bytes)):
             return False
         self._unread += data
         self.enter(WAITING)
         self._charge()
-        if len(self._unread) >= JOINT_BYTES_MAX:
+        if len(self._unread) >= self._joint_bytes:
             self._set_reading(False)
         return True
 
@@ -379,9 +381,9 @@ class Connection(asyncio.Protocol):
         if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
             return
         self._in_backlog_loop = True
-        backlog, room = self._backlog, 0 if self.replies else JOINT_BYTES_MAX
+        backlog, room = self._backlog, 0 if self.replies else self._joint_bytes
         while backlog and self.state is RUNNING:
-            if (self.replies or len(backlog) > 1) and self._joins_writes:
+            if (self.replies or len(backlog) > 1) and self._joint_bytes:
                 commands = backlog[0][0]
                 room -= COMMAND_BYTES * len(commands) + sum(map(len, chain.from_iterable(commands)))
                 if room < 0 and self.replies and self.replies.kind != READ:
