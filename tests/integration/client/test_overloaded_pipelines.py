@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -67,3 +68,25 @@ def test_a_bulk_load_outlasts_an_overload_of_shards(make_sharded):
             assert pipeline.execute() == [True] * COUNT
 
     in_parallel(load)
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_a_failover_keeps_the_order_of_reads_and_writes(cluster, wait_until, fault):
+    rounds, stop = dict.fromkeys(LOADERS, 0), threading.Event()
+
+    def load(name):
+        while not stop.is_set():
+            pipeline, first = db.pipeline(transaction=False), rounds[name] * COUNT + 1
+            for at in range(COUNT):
+                pipeline.eval("return redis.call('INCR', ARGV[1])", 1, f"{name}{at}", name).get(name)
+            assert [*map(int, pipeline.execute())] == sorted([*range(first, first + COUNT)] * 2)
+            rounds[name] += 1
+
+    with RaftKV(cluster.addresses, deadline_s=60) as db, ThreadPoolExecutor(1) as thread:
+        loading = thread.submit(in_parallel, load)
+        try:
+            wait_until(lambda: all(rounds.values()), "the first pipelines")
+            getattr(cluster, fault)(cluster.leader())
+        finally:
+            stop.set()
+        loading.result()
