@@ -139,13 +139,15 @@ class SlotGuard:
         if self._states[slot] != LOCKED:
             if not is_served(context.keyspace, slot):
                 raise SlotError(slot)
-        elif commands:
+        elif commands and (
             # A command for another key of the slot must not overtake a refused one, which may be its client's.
-            if slot in context.refused_slots or self._locks.refuses(
+            slot in context.refused_slots
+            or self._locks.refuses(
                 context.keyspace, claim_of(context.keyspace, context.db_index, commands, context.version, watched)
-            ):
-                context.refused_slots.add(slot)
-                raise SlotError(slot)
+            )
+        ):
+            context.refused_slots.add(slot)
+            raise SlotError(slot)
 
     @versioned
     def _check_several_slots(self, context: Context, slots: Sequence[int]) -> None:
