@@ -90,3 +90,15 @@ def test_a_failover_keeps_the_order_of_reads_and_writes(cluster, wait_until, fau
         finally:
             stop.set()
         loading.result()
+
+
+@pytest.mark.parametrize("number", [0, 15], ids=["linearizable", "eventual"])
+def test_a_read_before_a_write_of_its_key_gets_the_usual_reply(make_cluster, number):
+    """Such a read runs in the session, so that a retry cannot show the write."""
+    cluster = make_cluster(1, eventual="15")
+    wait_for_version(cluster)
+    with RaftKV(cluster.addresses, db=number) as db:
+        db.zadd("z", {"a": 1.5})
+        pipeline = db.pipeline().zrange("z", 0, -1, withscores=True).get("z").delete("z").exists("z")
+        members, wrong_type, *rest = pipeline.execute(raise_on_error=False)
+    assert (members, wrong_type.code, rest) == ([(b"a", 1.5)], "WRONGTYPE", [1, 0])
