@@ -79,6 +79,12 @@ class RefusedError(CommandError):
     """
 
 
+class QuarantinedError(RefusedError):
+    """A reply or a file would leave out a key that an eventual database has quarantined."""
+
+    code = "QUARANTINED"
+
+
 SESSIONS_FULL: Final = "other large replies take the memory that sessions have, so nothing was changed; try again"
 """The end of a refusal that the session stores. The Python client sends such a command again, as a new request."""
 NEEDS_OTHER_SLOTS: Final = "On the proxy port and in the Python client, it may use any key"

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftkv.admin.connection import Connection, as_fields
 from raftkv.admin.topology import LOOPBACK
-from raftkv.errors import RaftKVError
+from raftkv.errors import QuarantinedError, RaftKVError
 from raftkv.protocol.typed import ErrorText
 
 Address = tuple[str, int]
@@ -39,7 +39,7 @@ def serves(address: Address, *, password: str = "", user: str = "", timeout_s: f
         with Connection(*address, timeout_s=timeout_s) as connection:
             connection.handshake(password=password, user=user)
             reply = connection.call("DBSIZE")
-            return not isinstance(reply, ErrorText) or "is quarantined" in reply  # the other eventual keys are served
+            return not isinstance(reply, ErrorText) or reply.split()[0] == QuarantinedError.code  # the rest is served
     except (OSError, RaftKVError):
         return False
 

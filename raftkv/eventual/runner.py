@@ -23,16 +23,11 @@ from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 
 _FLUSHES: Final = (Removes.DATABASE, Removes.ALL_DATABASES)
-_LISTINGS: Final = ("KEYS", "SCAN", "DBSIZE")
 INTERRUPTED: Final = (
     "internal error: the command may have been applied in part. This is a bug in raftkv; see the server log"
 )
 QUARANTINED: Final = (
     "internal error: a key of this command is quarantined on this node, and the command was not executed. "
-    "Try another node, or delete the key; CRDT.CONFLICTS lists it"
-)
-UNLISTED: Final = (
-    "internal error: a key of this database is quarantined on this node, so the reply could be incomplete. "
     "Try another node, or delete the key; CRDT.CONFLICTS lists it"
 )
 
@@ -225,20 +220,20 @@ class EventualRunner(Runner):
     def _run_with_quarantine(self, context: Context, argv: Argv) -> Reply:
         """Run a command in a database where some keys are quarantined after an internal error.
 
-        A command that names a quarantined key is rejected, unless all it does is delete keys. So is one that could
-        miss such a key without naming it, like SCAN.
+        A command that names a quarantined key is rejected, unless all it does is delete keys. So is every read that
+        takes no keys, like SCAN, or reads others than it names.
         """
+        database, views = context.db_index, self._store.views
         try:
             command = lookup(argv)
+            keys = command.keys_of(argv)
+            if command.reads_any_key(argv) or ("readonly" in command.flags and not (keys or command.key_finder)):
+                views[database].require_all_keys(database)
         except CommandError as error:
             return error
-        database = context.db_index
-        views = self._store.views
-        named = [key for key in dict.fromkeys(command.keys_of(argv)) if key in views[database].quarantined]
+        named = [key for key in dict.fromkeys(keys) if key in views[database].quarantined]
         if named and command.removes is not Removes.KEYS:
             return RefusedError(QUARANTINED)
-        if command.full_name in _LISTINGS or command.reads_any_key(argv):
-            return RefusedError(UNLISTED)
         reply = self._run_checked(context, argv)
         if isinstance(reply, RaftKVError):
             return reply

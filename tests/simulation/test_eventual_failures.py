@@ -155,7 +155,7 @@ def test_unmergeable_key_is_reported_and_other_keys_keep_working(monkeypatch, re
             b"".join(dump(member.store))
 
 
-@pytest.mark.parametrize("words", ["KEYS *", "SCAN 0", "DBSIZE", "SORT list GET *"])
+@pytest.mark.parametrize("words", ["KEYS *", "SCAN 0", "DBSIZE", "SORT list GET *", "RANDOMKEY"])
 def test_a_command_that_would_miss_a_quarantined_key_is_refused(monkeypatch, reports, words):
     member = poisoned_world(monkeypatch).members["n1"]
     assert "could be incomplete" in str(member.run(*words.split()))

@@ -405,9 +405,9 @@ def _keyspace(node: Node, _status: ReplicationStatus) -> Fields:
     keyspace: Keyspace = node.machine.keyspace
     now_ms = max(keyspace.now_ms, node.clock.wall_ms())
     return {
-        f"db{index}": f"keys={database.size},expires={database.expires_count},avg_ttl={_mean_ttl_ms(database, now_ms)}"
+        f"db{index}": f"keys={keys},expires={database.expires_count},avg_ttl={_mean_ttl_ms(database, now_ms)}"
         for index, database in enumerate(databases_of(node))
-        if database.size
+        if (keys := database.size + len(database.quarantined))
     }
 
 

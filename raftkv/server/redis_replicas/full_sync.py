@@ -122,11 +122,13 @@ class RedisReplicas(Component):
     async def _copy(self, stream: ReplicaStream, *, announced: bool) -> None:
         client = stream.client
         options = client.replica or ReplicaOptions()
-        began = self._clock.monotonic()
+        began, eventual = self._clock.monotonic(), self._eventual() if options.rdb_only and not options.empty else {}
+        for number, database in eventual.items():
+            database.require_all_keys(number)  # the child could only close the connection
         # Do not yield to the event loop between the fork and the start of change tracking, or changes would be lost.
         sized = not options.eof
         try:
-            child = ChildOutput.of("a full sync to a Redis replica", lambda: self._write(options, sized=sized))
+            child = ChildOutput.of("a full sync to a Redis replica", lambda: self._write(options, eventual, sized=sized))
         except OSError as error:
             raise CommandError(f"cannot fork a process for the full sync: {error.strerror}") from error
         if not options.rdb_only:
@@ -153,10 +155,9 @@ class RedisReplicas(Component):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _write(self, options: ReplicaOptions, *, sized: bool) -> Iterator[bytes]:
+    def _write(self, options: ReplicaOptions, eventual: Mapping[int, Database], *, sized: bool) -> Iterator[bytes]:
         """Yield the RDB file, preceded by its size if ``sized``. Runs in the forked child."""
         facts = {"raftkv-ver": __version__, "redis-bits": "64", "ctime": str(self._clock.wall_ms() // 1000)}
-        eventual_databases = self._eventual() if options.rdb_only else {}
         # A streaming replica gets functions and field TTLs as commands instead, which an older Redis ignores.
         read = partial(
             export_rdb,
@@ -164,7 +165,7 @@ class RedisReplicas(Component):
             facts,
             empty=options.empty,
             functions=options.rdb_only,
-            others=eventual_databases,
+            others=eventual,
             modules="all" if options.rdb_only else self._modules,
             field_ttls=options.rdb_only,
         )

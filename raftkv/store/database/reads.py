@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from raftkv.errors import WrongTypeError
+from raftkv.errors import QuarantinedError, WrongTypeError
 from raftkv.fast import ColdValue, HashValue, KeyTable
 from raftkv.store.database.undoing import LONG_STRING_BYTES, UndoableTables
 from raftkv.store.expiring_hash import ExpiringHash, LiveFields
@@ -118,6 +118,14 @@ class ReadableDatabase(UndoableTables):
         return False
 
     # ---------------------------------------------------------------- iteration
+    def require_all_keys(self, number: int) -> None:
+        """Raise QuarantinedError if a listing of this database, which has ``number``, could lack a key."""
+        if self.quarantined:
+            raise QuarantinedError(
+                f"a key of database {number} is quarantined on this node after an internal error, so the result could be "
+                "incomplete. Try another node, or delete the key; CRDT.CONFLICTS lists it"
+            )
+
     def keys(self) -> Iterator[bytes]:
         """Return all unexpired keys, slot by slot, in insertion order within a slot."""
         return chain.from_iterable(map(self._alive_keys, filter(None, self._buckets)))

@@ -53,6 +53,8 @@ class Tables:
     """Whether this is an eventually consistent (CRDT) database. Such a database needs to know what some commands did,
     not only which keys they changed.
     """
+    quarantined: Collection[bytes] = ()
+    """The keys that the tables lack because of an internal error. Only an eventual database has any."""
 
     __slots__ = (
         "_buckets",

@@ -120,6 +120,7 @@ def _with_checksum(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 def _databases(databases: Iterable[Database], *, modules: Modules, field_ttls: bool) -> Iterator[bytes]:
     for number, database in enumerate(databases):
+        database.require_all_keys(number)
         if database.size:
             yield bytes([SELECT]) + length(number)
             yield bytes([RESIZE]) + length(database.size) + length(database.expires_count)

@@ -4,10 +4,13 @@ import os
 
 import pytest
 import redis
+from typer.testing import CliRunner
 
 from chaos.patches import Patch
 from raftkv.admin import probe
+from raftkv.cli.app import app
 from raftkv.offline.eventual import SNAPSHOTS
+from raftkv.store.slots import key_slot
 from tests.injected import bugs
 from tests.integration.eventual.nodes import clients, wait_served
 
@@ -69,3 +72,35 @@ def test_a_node_with_a_quarantined_key_in_database_0_counts_as_serving(make_clus
     with pytest.raises(redis.ResponseError, match="could be incomplete"):
         client.dbsize()
     assert probe.serves(cluster.members[0].client)
+
+
+@pytest.fixture
+def quarantining(make_cluster):
+    """A client of a database whose only key is quarantined."""
+    cluster = make_cluster(1, start=False, eventual="1")
+    cluster.patches[0] = Patch.of(bugs.break_eventual_keys)
+    cluster.start(0)
+    wait_served(cluster)
+    (client,) = clients(cluster)
+    client.delete("served")
+    with pytest.raises(redis.ResponseError, match="internal error"):
+        client.sadd("unloggable", "refused")
+    return client
+
+
+def test_an_export_is_refused_until_the_quarantine_ends(quarantining, tmp_path):
+    path, port = tmp_path / "dump.rdb", quarantining.get_connection_kwargs()["port"]
+    arguments = ["export", "--port", str(port), str(path)]
+    done = CliRunner().invoke(app, arguments)
+    assert (done.exit_code, path.exists()) == (1, False)
+    assert "database 1 is quarantined" in done.stderr
+    quarantining.delete("unloggable")
+    assert CliRunner().invoke(app, arguments).exit_code == 0
+
+
+def test_no_count_leaves_out_a_quarantined_key(quarantining):
+    slot = key_slot(b"unloggable")
+    for words in (["COUNTKEYSINSLOT", slot], ["GETKEYSINSLOT", slot, 1]):
+        with pytest.raises(redis.ResponseError, match=r"^QUARANTINED"):
+            quarantining.execute_command("CLUSTER", *words)
+    assert quarantining.info("keyspace")["db1"]["keys"] == 1
