@@ -131,8 +131,7 @@ def _rows(store: Store, content: Iterable[bytes]) -> Iterator[list[bytes]]:
         if isinstance(record, KeyLog):
             name = record.database, record.key
             own = replays.pop(name, None) or KeyReplay(store, *name, CELLS)
-            for raw in record.records:
-                own.apply(raw)
+            own.add(record)
             if record.is_last:
                 yield own.finish() or []
             else:

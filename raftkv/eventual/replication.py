@@ -52,8 +52,8 @@ RIVAL_BYTES: Final = 4 * 1024 * 1024
 """Once this much of a stripe is staged, other members wait with their full sync of that stripe."""
 HOLD_BACK_S: Final = 1.0
 """How long a member may take to get the changes of a merged stripe from other peers before this node sends the stripe."""
-HISTORY_RETRY_S: Final = 10.0
-"""How long stripes with quarantined keys wait after the search for their log records has failed."""
+STRIPE_RETRY_S: Final = 10.0
+"""How long a stripe waits after its full sync has failed."""
 STUCK_S: Final = 1.0
 """A refused send counts as an error only after this long without progress. Until then the link is merely busy."""
 HEARTBEAT_S: Final = 0.2
@@ -93,7 +93,7 @@ class EventualReplicator:
         """
         self.history: Callable[[], History] | None = None
         """Returns what is logged now. Reading that raises BusyError once a snapshot has replaced it."""
-        self._history_due_s = 0.0
+        self._retry_at_s = [0.0] * STRIPES
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
@@ -583,13 +583,15 @@ class EventualReplicator:
         for stripe, lacks in list(peer.full_sync.items()):
             if lacks is not None and dominates(known[stripe], lacks):
                 del peer.full_sync[stripe]
-            elif self._can_send(stripe, now) and self.store.format >= CHUNKED:
+            elif not self._can_send(stripe, now):
+                continue
+            elif self.store.format >= CHUNKED:
                 keys = self.store.quarantined_keys(stripe)
                 logs = extract(keys, self.history(), dict(known[stripe])) if keys and self.history else iter(())
                 export = StripeTransfer(self.store, self.backlog, stripe, self.limits.chunk_cells, logs)
                 self._send_chunk(name, peer, export, known, now)
                 return True
-            elif stripe not in self.store.withheld and (state := state_of(self.store, stripe)) is not None:
+            elif (state := state_of(self.store, stripe)) is not None:
                 if self._send_message(name, peer, Message(0, 0, states=[state]), now):
                     del peer.full_sync[stripe]
                     join_vector(known[stripe], self.store.seen[stripe].values())
@@ -598,9 +600,8 @@ class EventualReplicator:
 
     def _can_send(self, stripe: int, now: float) -> bool:
         """A stripe with a quarantined key needs that key's log records, which earlier formats cannot carry."""
-        return stripe not in self.store.withheld or (
-            self.history is not None and self.store.format >= CHUNKED_SNAPSHOTS and now >= self._history_due_s
-        )
+        has_logs = self.history is not None and self.store.format >= CHUNKED_SNAPSHOTS
+        return now >= self._retry_at_s[stripe] and (has_logs or stripe not in self.store.withheld)
 
     def _send_chunk(
         self, name: str, peer: Peer, export: StripeTransfer, known: list[VersionVector], now: float
@@ -613,8 +614,8 @@ class EventualReplicator:
             return
         try:
             chunk = export.next()
-        except Exception as error:  # noqa: BLE001 -- an unreadable history must not hold up the other stripes
-            self._history_due_s = now + HISTORY_RETRY_S
+        except Exception as error:  # noqa: BLE001 -- a bug or an unreadable log must not hold up the other stripes
+            self._retry_at_s[export.stripe] = now + STRIPE_RETRY_S
             if not isinstance(error, BusyError):
                 self.store.report(error, -1, None)
             return

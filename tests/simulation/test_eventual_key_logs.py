@@ -1,6 +1,7 @@
 """Snapshots and full syncs go on while keys are quarantined, and lose none of their writes."""
 
 import json
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -10,13 +11,17 @@ from chaos.matrix.eventual import SETTINGS, InlineWriter
 from chaos.sim.variants.eventual import DATABASE, KEYS, EventualSimulation, Node, WallClock, command
 from persistence.errors import CorruptionError
 from raftkv.eventual import key_logs
-from raftkv.eventual.chunks import KeyLog
+from raftkv.eventual.backlog import ReplicationBacklog
+from raftkv.eventual.chunks import CHUNK_MARK, KeyLog, StripeTransfer
 from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS, load, replay, snapshot_records
-from raftkv.eventual.operations import decode_operation
-from raftkv.eventual.replication import HISTORY_RETRY_S, EventualReplicator
+from raftkv.eventual.merging import decode_record, replay_record
+from raftkv.eventual.operations import decode_operation, encode
+from raftkv.eventual.replication import STRIPE_RETRY_S, EventualReplicator
+from raftkv.eventual.stripes import stripe_of
 from raftkv.offline.eventual import LOG, TERM
 from raftkv.server.eventual import open_storage
 from tests.repetition import in_soak, scaled
+from tests.simulation.test_eventual_chunks import step_until
 from tests.simulation.test_eventual_failures import (
     InjectedError,
     assert_healthy,
@@ -120,9 +125,80 @@ def test_a_history_that_cannot_be_read_holds_up_only_its_stripe():
     world.settle(1)
     assert two.run("MGET", "{k}a", "elsewhere") == [None, b"new"]
     saved.member.exchange.history = saved.history
-    world.step(HISTORY_RETRY_S)
+    world.step(STRIPE_RETRY_S)
     world.settle(1)
     assert two.run("GET", "{k}a") == b"new"
+
+
+def test_a_stripe_whose_transfer_fails_waits_and_lets_the_others_pass(monkeypatch, reports):  # noqa: F811
+    world = EventualSimulation(1, nodes=2, drain_threshold=1)
+    one, two = world.members.values()
+    world.settle(0.2)
+    world.sever("n1", "n2")
+    one.run("MSET", "a", 1, "b", 1, "c", 1)
+    failed, following = [], StripeTransfer.next
+
+    def fail_in_first_stripe(transfer):
+        if transfer.stripe in (failed or [transfer.stripe]):
+            failed.append(transfer.stripe)
+            raise InjectedError
+        return following(transfer)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(StripeTransfer, "next", fail_in_first_stripe)
+        world.settle(1)
+    assert len(failed) == len(reports) == 1
+    assert two.run("MGET", *"abc") == [None if stripe_of(key.encode()) in failed else b"1" for key in "abc"]
+    world.step(STRIPE_RETRY_S)
+    world.settle(1)
+    assert two.run("EXISTS", *"abc") == 3
+
+
+def test_a_receiver_holds_the_value_of_a_quarantined_key_and_not_its_log():
+    records = []
+
+    class Writer(Node):
+        def on_operations(self, operations):
+            records.extend(raw for _, _, raw in operations)
+
+    writer, receiver = Writer(wall := WallClock()), Node(wall)
+    for number in range(200):
+        writer.run("SET", "{k}big", b"%100000d" % number)
+    stripe = stripe_of(b"k")
+    logs = [KeyLog(stripe, DATABASE, b"{k}big", [raw], raw is records[-1]) for raw in records]
+    transfer, chunks = StripeTransfer(writer.store, ReplicationBacklog(), stripe, 500, logs), []
+    writer.store.views[DATABASE].drop(b"{k}big")
+    while not chunks or decode_record(chunks[-1]).vector is None:
+        chunks.append(CHUNK_MARK + encode(transfer.next()))
+    tracemalloc.start()
+    try:
+        for raw in chunks:
+            replay_record(receiver.store, decode_record(raw), 500)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert receiver.run("GET", "{k}big") == b"%100000d" % 199
+    assert peak < sum(map(len, chunks)) // 4
+
+
+@pytest.mark.parametrize("is_quarantined", [False, True])
+def test_a_key_that_is_deleted_while_its_log_arrives_loses_no_later_write(monkeypatch, is_quarantined):
+    monkeypatch.setattr(key_logs, "CHUNK_BYTES", 1)
+    world, _, two = cut_off_with_a_quarantined_key()
+    two.store.report = lambda *_: None
+    if is_quarantined:
+        two.store.quarantine(DATABASE, b"k", InjectedError())
+    world.heal("n1", "n2")
+    step_until(world, lambda: any(chunks.replays for chunks in two.store.staged.values()))
+    assert two.run("DEL", "k") == 1
+    two.run("SADD", "k", "again")
+    world.settle(3)
+    if is_quarantined:  # neither node can merge the other's writes
+        assert "quarantined" in str(two.run("SMEMBERS", "k"))
+    else:
+        assert_healthy(world)
+        assert [*two.run("SMEMBERS", "k")] == [b"again"]
+    assert [[*replayed(member).run("SMEMBERS", "k")] for member in world.members.values()] == [[b"again"]] * 2
 
 
 def test_a_new_member_gets_the_other_keys_if_no_node_can_merge_one(monkeypatch):

@@ -128,7 +128,9 @@ class RedisReplicas(Component):
         # Do not yield to the event loop between the fork and the start of change tracking, or changes would be lost.
         sized = not options.eof
         try:
-            child = ChildOutput.of("a full sync to a Redis replica", lambda: self._write(options, eventual, sized=sized))
+            child = ChildOutput.of(
+                "a full sync to a Redis replica", lambda: self._write(options, eventual, sized=sized)
+            )
         except OSError as error:
             raise CommandError(f"cannot fork a process for the full sync: {error.strerror}") from error
         if not options.rdb_only:

@@ -75,8 +75,8 @@ def test_a_node_with_a_quarantined_key_in_database_0_counts_as_serving(make_clus
 
 
 @pytest.fixture
-def quarantining(make_cluster):
-    """A client of a database whose only key is quarantined."""
+def cluster(make_cluster):
+    """One node, in whose database 1 the only key is quarantined."""
     cluster = make_cluster(1, start=False, eventual="1")
     cluster.patches[0] = Patch.of(bugs.break_eventual_keys)
     cluster.start(0)
@@ -85,22 +85,23 @@ def quarantining(make_cluster):
     client.delete("served")
     with pytest.raises(redis.ResponseError, match="internal error"):
         client.sadd("unloggable", "refused")
-    return client
+    return cluster
 
 
-def test_an_export_is_refused_until_the_quarantine_ends(quarantining, tmp_path):
-    path, port = tmp_path / "dump.rdb", quarantining.get_connection_kwargs()["port"]
-    arguments = ["export", "--port", str(port), str(path)]
+def test_an_export_is_refused_until_the_quarantine_ends(cluster, tmp_path):
+    arguments = ["export", "--port", str(cluster.ports[0]), str(path := tmp_path / "dump.rdb")]
     done = CliRunner().invoke(app, arguments)
     assert (done.exit_code, path.exists()) == (1, False)
     assert "database 1 is quarantined" in done.stderr
-    quarantining.delete("unloggable")
+    cluster.kill(0)
+    cluster.start(0)
+    wait_served(cluster)
     assert CliRunner().invoke(app, arguments).exit_code == 0
 
 
-def test_no_count_leaves_out_a_quarantined_key(quarantining):
-    slot = key_slot(b"unloggable")
+def test_no_count_leaves_out_a_quarantined_key(cluster):
+    (client,), slot = clients(cluster), key_slot(b"unloggable")
     for words in (["COUNTKEYSINSLOT", slot], ["GETKEYSINSLOT", slot, 1]):
         with pytest.raises(redis.ResponseError, match=r"^QUARANTINED"):
-            quarantining.execute_command("CLUSTER", *words)
-    assert quarantining.info("keyspace")["db1"]["keys"] == 1
+            client.execute_command("CLUSTER", *words)
+    assert client.info("keyspace")["db1"]["keys"] == 1
