@@ -99,8 +99,8 @@ def _describe_rule(rule: Rule) -> Reply:
         b"bytes": rule.bytes,
         b"versions": rule.versions,
         b"state": rule.state.encode(),
-        b"oldest_index": rule.oldest_index if is_readable else None,
-        b"oldest_time": rule.oldest_ms if is_readable else None,
+        b"oldest_index": rule.oldest_point[0] if is_readable else None,
+        b"oldest_time": rule.oldest_point[1] if is_readable else None,
     }
 
 

@@ -13,10 +13,18 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftkv.history.rule import Rule
-from raftkv.history.versions import Natural, PartVersion, Version, in_batches, shard_index, with_commit_times
+from raftkv.history.versions import (
+    CommitTime,
+    Natural,
+    PartVersion,
+    Version,
+    in_batches,
+    shard_index,
+    with_commit_times,
+)
 from raftkv.serialization import encode_msgpack
 from raftkv.store.placement import Placement
 from raftkv.store.value_types.registry import BY_NUMBER
@@ -31,7 +39,8 @@ class MovedVersions(Struct, array_like=True):
     oldest_ms: Natural
     versions: list[Version]
     shift_ms: int = 0
-    """Release 0.2.0 ignores this field, which is 0 below cluster version 11."""
+    passed: CommitTime = (0, 0)
+    """Release 0.2.0 ignores these two fields, which are 0 below cluster version 11."""
 
 
 class _Decoded(MovedVersions):
@@ -44,13 +53,13 @@ _decode: Final = msgspec.msgpack.Decoder(_Decoded).decode
 def decode_moved(record: bytes) -> MovedVersions:
     moved = _decode(record)
     versions = [with_commit_times(version, version.commit_times) for version in moved.versions]
-    return MovedVersions(moved.database, moved.prefix, moved.oldest_index, moved.oldest_ms, versions, moved.shift_ms)
+    return replace(MovedVersions(*astuple(moved)), versions=versions)
 
 
 def pack_versions(rules: list[tuple[int, Rule]], slots: range, shift_ms: int) -> Iterator[bytes]:
     """Return at least one record for each rule that is recording. Later trimming does not affect them."""
     records = [
-        MovedVersions(number, rule.prefix, rule.oldest_index, rule.oldest_ms, batch, shift_ms)
+        MovedVersions(number, rule.prefix, rule.oldest_index, rule.oldest_ms, batch, shift_ms, rule.passed)
         for number, rule in rules
         if rule.state == "recording"
         for batch in [*in_batches(rule.versions_in(slots))] or [[]]

@@ -121,6 +121,8 @@ def read_at(ctx: Context, argv: Argv) -> Reply:
     find_history(ctx)
     point, inner_argv = parse_point(ctx, argv[1], argv[2]), argv[_INNER]
     inner = _read_command(inner_argv, ctx.version)
+    if len(inner.keys_of(inner_argv)) > 1:  # they may have been on different shards
+        point = point._replace(spans_shards=True)
     past = _past_context(ctx, point, inner, inner_argv)
     reply: Reply = None
     past.work = []

@@ -38,6 +38,7 @@ from raftkv.history.versions import (
     Recorder,
     Version,
     commit_times_of,
+    latest,
     with_commit_times,
 )
 from raftkv.protocol.slots import SlotOf
@@ -72,6 +73,7 @@ class RuleHeader(msgspec.Struct, array_like=True):
     oldest_ms: Natural = 0
     next_slot: Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)] = 0
     slots_left: Annotated[int, msgspec.Meta(ge=0, le=SLOTS)] = SLOTS
+    passed: CommitTime = (0, 0)
 
 
 class Rule:
@@ -84,6 +86,8 @@ class Rule:
         self.state = header.state
         self.oldest_index, self.oldest_ms = header.oldest_index, header.oldest_ms
         """The horizon."""
+        self.passed = header.passed
+        """The latest commit time of the part versions behind the horizon. Another shard's clock can put it after that."""
         self._next_slot, self._slots_left = header.next_slot, header.slots_left
         """The progress of the scan for keys whose value is not recorded. It wraps around."""
         self.bytes = self.versions = 0
@@ -107,6 +111,11 @@ class Rule:
         """The encoded size of each slot's versions. It is maintained only once a move has asked for it."""
 
     # ------------------------------------------------------------ queries
+    @property
+    def oldest_point(self) -> CommitTime:
+        """The index and the time from which the rule can answer for every key."""
+        return latest((self.oldest_index, self.oldest_ms), self.passed)
+
     def check(self, point: Point) -> None:
         """Raise TOOOLD unless the rule can answer for ``point``."""
         if self.state == "baseline":
@@ -121,9 +130,9 @@ class Rule:
                 f"history stopped because the current values alone exceed its limit of {self.max_bytes} bytes; "
                 "run HISTORY.KEEP with a higher BYTES"
             )
-        if point.at < (self.oldest_ms if point.by_time else self.oldest_index):
+        if point.at < (oldest := self.oldest_point)[point.by_time]:
             raise _too_old(
-                f"the history of this prefix begins at index {self.oldest_index}, time {self.oldest_ms}; "
+                f"the history of this prefix begins at index {oldest[0]}, time {oldest[1]}; "
                 "choose a later point, or restore a backup"
             )
 
@@ -267,6 +276,11 @@ class Rule:
             self._slots_left -= 1
 
     def _record(self, version: Version) -> None:
+        if self._spreads or self.passed[0] or type(version) is PartVersion:
+            # It also holds the earlier writes of its key, so it must not count before them once those are trimmed.
+            earlier, own = self._by_key.get(version.key), commit_times_of(version)
+            if (last := latest(*own, *(commit_times_of(earlier[-1]) if earlier else [self.passed]))) != latest(*own):
+                version = with_commit_times(version, (*own, last))
         self._hold(version)
         self._log.append(version)
         self._added_bytes += version.size
@@ -334,7 +348,8 @@ class Rule:
         log, before = self._log, len(self._log)
         self.oldest_index, self.oldest_ms = log[0].index, log[0].time_ms
         while log and log[0].index == self.oldest_index:
-            version = log.popleft()
+            if type(version := log.popleft()) is PartVersion:
+                self.passed = latest(self.passed, *version.commit_times)
             versions = self._by_key[version.key]
             if versions[0] is not version:
                 self._drop_first(versions)
@@ -440,10 +455,11 @@ class Rule:
                 self.changed[version.key] = b"expired"
 
     # ------------------------------------------------------------ snapshots
-    def header(self) -> RuleHeader:
-        """Return the state apart from the versions."""
+    def header(self) -> tuple[object, ...]:
+        """Return the fields of a :class:`RuleHeader`. Cluster version 10 lacks the last."""
         horizon, scan = (self.oldest_index, self.oldest_ms), (self._next_slot, self._slots_left)
-        return RuleHeader(self.prefix, self.age_ms, self.max_bytes, self.state, *horizon, *scan)
+        fields = self.prefix, self.age_ms, self.max_bytes, self.state, *horizon, *scan
+        return (*fields, self.passed) if self.passed[0] else fields
 
     def all_versions(self) -> Iterator[Version]:
         """Yield the versions that were current at the horizon by key, and then the later ones in order."""

@@ -29,6 +29,7 @@ from raftkv.history.versions import (
     PartVersion,
     Recorder,
     in_batches,
+    latest,
     shard_index,
     with_commit_times,
 )
@@ -286,6 +287,7 @@ class History(Extension):
                     self.keyspace.databases[number],
                     [item for moved in found for item in moved.versions],
                 )
+                rule.passed = latest(rule.passed, found[0].passed)
                 rule.adopt(database, found[0].oldest_index, found[0].oldest_ms, versions)
                 for key in [version.key for version in versions] if is_shifted else ():
                     if key in database.expiries or type(database.stored(key)) is ExpiringHash:

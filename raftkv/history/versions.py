@@ -60,7 +60,7 @@ class Point(NamedTuple):
     by_time: bool
     at: int
     spans_shards: bool = False
-    """Whether other shards answer for the same point. If not, an index stands for the order of this shard's log."""
+    """Whether the versions of several shards answer for the point. If not, an index stands for the order of this shard's log."""
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -139,6 +139,11 @@ def with_commit_times(version: Version, commit_times: tuple[CommitTime, ...]) ->
 def commit_times_of(version: Version) -> tuple[CommitTime, ...]:
     """Return when the writes that a version holds took effect."""
     return version.commit_times if isinstance(version, PartVersion) else ((version.index, version.time_ms),)
+
+
+def latest(*commit_times: CommitTime) -> CommitTime:
+    """Return the highest index and the highest time."""
+    return max(index for index, _ in commit_times), max(time_ms for _, time_ms in commit_times)
 
 
 def shard_index(time_ms: int, previous: int) -> int:

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from itertools import permutations
 from typing import NamedTuple
 
+from raftkv.history.versions import CommitTime
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.state import Move
@@ -29,8 +30,8 @@ class Progress(NamedTuple):
     committed: Mapping[int, int]
     decided_sums: Mapping[int, IdSum]
     committed_sums: Mapping[int, IdSum]
-    decisions: frozenset[TransactionId]
-    """The transactions that are known here to have committed."""
+    decisions: Mapping[TransactionId, CommitTime | None]
+    """The transactions that are known here to have committed, with their commit times if there is history."""
     prepared: Mapping[TransactionId, int]
     """The decider of each prepared part that is ready to commit."""
     last_move: int
@@ -55,7 +56,7 @@ def progress_of(machine: StateMachine, given: Mapping[int, Move] | None = None) 
         dict(transactions.committed),
         dict(transactions.decided_sums),
         dict(transactions.committed_sums),
-        frozenset(transactions.decisions),
+        {name: item.commit_time for name, item in transactions.decisions.items()},
         {name: item.order.decider for name, item in transactions.prepared.items() if item.is_final},
         shards.last_move,
         move,
@@ -82,10 +83,10 @@ class Conflict(NamedTuple):
         return f"slots moved between shards {self.ahead} and {self.behind}, or placement rules or eventual databases changed, after the point of shard {self.behind}"
 
 
-def parts_to_commit(cut: Mapping[int, Progress], number: int) -> list[TransactionId]:
-    """Return the prepared parts of a shard that the cut shows as decided."""
-    prepared = cut[number].prepared
-    return [name for name, decider in prepared.items() if decider in cut and name in cut[decider].decisions]
+def parts_to_commit(cut: Mapping[int, Progress], number: int) -> dict[TransactionId, CommitTime | None]:
+    """Return the prepared parts of a shard that the cut shows as decided, with their commit times."""
+    decisions = {name: cut[decider].decisions for name, decider in cut[number].prepared.items() if decider in cut}
+    return {name: known[name] for name, known in decisions.items() if name in known}
 
 
 def conflicts(cut: Mapping[int, Progress]) -> Iterator[Conflict]:

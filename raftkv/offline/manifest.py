@@ -26,6 +26,7 @@ from persistence.directory import write_file
 from persistence.files import Files, OsFiles, join, read_file
 from persistence.storage import is_directory, parent_of
 from raftkv.errors import InvariantError, RaftKVError
+from raftkv.history.versions import CommitTime
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.state import ShardState
@@ -38,7 +39,7 @@ from raftkv.store.slots import SLOTS
 MANIFEST: Final = "manifest.json"
 SHARD_FILE: Final = re.compile(r"shard-\d+\.backup", re.ASCII)
 FORMAT_VERSION: Final = 4
-"""Only a manifest with ``eventual_ms`` needs it."""
+"""Only a manifest with ``eventual_ms`` or ``commit_times`` needs it."""
 _CHECKSUM_VERSION: Final = 3
 _RANGES_SHOWN: Final = 5
 
@@ -60,6 +61,8 @@ class Part(Struct, frozen=True):
     """Older sources of this shard, each with those of the ``slots`` that a restore takes from it."""
     commits: tuple[str, ...] | UnsetType = UNSET
     """The transactions whose prepared parts a restore commits. It aborts the others."""
+    commit_times: tuple[tuple[str, CommitTime], ...] | UnsetType = UNSET
+    """When history shows those parts."""
 
     @property
     def older(self) -> tuple[Part, ...]:
@@ -166,10 +169,13 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
             takes_from=tuple(sorted(takes[at])),
             fallbacks=tuple(part for part in fallbacks if part.number == number) or UNSET,
             commits=tuple(map(str, parts_to_commit(cut, number))) or UNSET,
+            commit_times=tuple((str(name), at) for name, at in parts_to_commit(cut, number).items() if at) or UNSET,
         )
         for number, at in newest.items()
     ]
-    return Manifest(_CHECKSUM_VERSION, tuple(parts)), lost
+    return Manifest(
+        FORMAT_VERSION if any(part.commit_times for part in parts) else _CHECKSUM_VERSION, tuple(parts)
+    ), lost
 
 
 def _cut(candidates: Sequence[Candidate]) -> dict[int, Progress]:

@@ -96,7 +96,11 @@ def finish_transactions(machine: StateMachine, part: Part) -> None:
         raise RaftKVError(f"the manifest is damaged: {part.source} lacks a transaction that it lists")
     if state.prepared or state.decisions:
         machine.reset_for_new_cluster()  # or a blocked client of the old cluster would take what a part pushes
-        endings = [orders.Commit(name) if str(name) in commits else orders.Abort(name) for name in state.prepared]
+        times = dict(part.commit_times or ())
+        endings = [
+            orders.Commit(name, times.get(str(name))) if str(name) in commits else orders.Abort(name)
+            for name in state.prepared
+        ]
         confirm = orders.Confirm([(name, _LOST_REPLY) for name in state.decisions])  # keeps their idempotency keys
         groups = b"".join(encode_group(orders.transaction_group(order)) for order in (*endings, confirm))
         index = machine.index

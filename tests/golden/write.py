@@ -56,6 +56,7 @@ from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.states import STRIPE_MARK, StripeState
 from raftkv.eventual.store import Store
 from raftkv.fast import FORM
+from raftkv.history.rule import RuleHeader
 from raftkv.history.state import History
 from raftkv.hooks.table import HookTable
 from raftkv.indexes.definitions import Definition, definitions_of
@@ -739,6 +740,12 @@ def machine_with_commit_times() -> StateMachine:
     return machine
 
 
+def machine_with_trimmed_part() -> StateMachine:
+    machine = machine_with_commit_times()
+    History.attach(machine.keyspace).reclaim(1 << 20)
+    return machine
+
+
 def branched_machine() -> StateMachine:
     """Return a state with a branch of a branch, whose keys, order and deadlines differ from their parents'."""
     machine = StateMachine()
@@ -1068,7 +1075,10 @@ def _placement(machine: StateMachine) -> Any:
 def _history(machine: StateMachine) -> Any:
     history = History.find(machine.keyspace)
     rules = [] if history is None else history.rules(0)
-    return [[repr(rule.header()), *map(repr, rule.all_versions())] for rule in rules]
+    return [
+        [repr(RuleHeader(*rule.header())).replace(", passed=(0, 0)", ""), *map(repr, rule.all_versions())]
+        for rule in rules
+    ]
 
 
 def _hooks(machine: StateMachine) -> Any:
@@ -1444,6 +1454,10 @@ def current() -> Iterator[tuple[str, Any]]:
     yield (
         "snapshot-1-state-6-cluster-11-commit-times",
         lambda path: write_machine_snapshot(path, machine_with_commit_times()),
+    )
+    yield (
+        "snapshot-1-state-6-cluster-11-trimmed",
+        lambda path: write_machine_snapshot(path, machine_with_trimmed_part()),
     )
     yield "snapshot-1-state-6-cluster-11-pieces", write_snapshot_in_pieces
     if FORM == "c":  # Python only reads the compact form

@@ -9,6 +9,8 @@ from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.transaction_orders import Decide, Part, Prepare, TransactionId, transaction_group
 from raftkv.machine.shards.transaction_sums import marked
+from raftkv.offline.manifest import assemble, candidate, decode_manifest, encode_manifest
+from raftkv.offline.restore_shard import finish_transactions
 from raftkv.server.shards import MoveSlots
 from raftkv.server.shards.transactions.replies import encode_layout
 from raftkv.store.slots import key_slot
@@ -86,12 +88,16 @@ def test_a_point_at_which_the_clocks_reverse_two_writes_is_refused():
     assert run(world, ["MGET", a, b]) == at(world, "TIME", time_ms, a, b) == [b"later", b"new"]
 
 
-def test_a_part_that_outlives_its_coordinator_appears_at_the_decision():
-    world, a, b = recording()
+def decide_without_commit(world, a, b):
     name = marked(TransactionId(b"a origin", 1, world[0].wall_ms()))
     parts = [Part(0, [[b"SET", key.encode(), b"new"]]) for key in (a, b)]
     world[0].apply(transaction_group(Prepare(name, 0, parts[0], 2, 1, 1200)))
     world[1].apply(transaction_group(Decide(name, 0, parts[1], 2, (0,), encode_layout([b"+OK\r\n"], is_multi=False))))
+
+
+def test_a_part_that_outlives_its_coordinator_appears_at_the_decision():
+    world, a, b = recording()
+    decide_without_commit(world, a, b)
     time_ms, state = world[1].wall_ms(), world[1].machine.transactions
     state.restore(state.packed(), world[1].machine.keyspace)
     world.wait(3)
@@ -109,3 +115,63 @@ def test_the_time_of_the_decision_is_in_snapshots_and_moves_with_its_slot():
     world.change(MoveSlots(slot, slot, 1))
     world.finish()
     assert [at(world, "TIME", time_ms - back, a, b) for back in (0, 1)] == [NEW, OLD]
+
+
+@pytest.mark.parametrize("skew_ms", [50, -50])
+def test_a_part_that_a_restore_commits_appears_at_the_decision(skew_ms):
+    world, a, b = recording(skew_ms)
+    decide_without_commit(world, a, b)
+    time_ms = world[1].wall_ms()
+    manifest, _ = assemble([candidate("source", "c", 9, 1, group.machine) for group in world.groups])
+    for group, part in zip(world.groups, decode_manifest(encode_manifest(manifest), "manifest").shards, strict=True):
+        finish_transactions(group.machine, part)
+    world.wait(1)
+    assert [at(world, "TIME", time_ms - back, a, b) for back in (0, 1)] == [NEW, OLD]
+
+
+def trim(group):
+    History.find(group.machine.keyspace).reclaim(1 << 20)
+
+
+def is_too_old(reply):
+    return isinstance(reply, RaftKVError) and reply.code == "TOOOLD"
+
+
+@pytest.mark.parametrize("kind", ["TIME", "INDEX"])
+@pytest.mark.parametrize("then", ["stays", "restarts", "moves"])
+@pytest.mark.parametrize(
+    "steps",
+    ["MSET a new b new; trim", "DEL a b; trim", "MSET a new b new; APPEND a er; trim", "DEL a b; trim; INCR a; trim"],
+)
+def test_a_point_between_a_trimmed_part_and_its_decision_is_refused(kind, then, steps):
+    world, a, b = recording(50)
+    for step in steps.split("; "):
+        if step == "trim":
+            trim(world[0])
+        else:
+            run(world, [{"a": a, "b": b}.get(word, word) for word in step.split()])
+    world.wait(1)
+    decided, present = newest(world, b)[kind.lower().encode()], run(world, ["MGET", a, b])
+    if then == "restarts":
+        history = History.find(world[0].machine.keyspace)
+        records = [*history.records()]
+        history.release()
+        for record in records:
+            history.load_record(record)
+    elif then == "moves":
+        world.change(MoveSlots(key_slot(a.encode()), key_slot(a.encode()), 1))
+        world.finish()
+    assert is_too_old(at(world, kind, decided - 1, a, b))
+    assert is_too_old(run(world, ["HISTORY.REVERT", kind, decided - 1, "PREFIX", ""]))
+    assert at(world, kind, decided, a, b) == run(world, ["MGET", a, b]) == present
+
+
+def test_a_trimmed_write_with_a_later_time_does_not_show_early():
+    world, a, b = recording(-50)
+    direct(world, "SET", a, "early")
+    time_ms = newest(world, a)[b"time"]
+    run(world, ["EVAL", "for _, key in ipairs(KEYS) do redis.call('APPEND', key, '!') end", 2, a, b])
+    world.wait(1)
+    trim(world[0])
+    assert is_too_old(at(world, "TIME", time_ms - 1, a, b))
+    assert at(world, "TIME", time_ms, a, b) == [b"early!", b"old!"]
