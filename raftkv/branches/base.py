@@ -64,6 +64,8 @@ class Base:
         self._keyspace, self._database = keyspace, database
         self._slots: dict[int, dict[bytes, KeptFingerprint | None]] = {}
         self.count = self.memory_bytes = self.checksum = 0
+        self.others: list[bytes] | None = None
+        """The first key, if any, that another command than BRANCH.RESTORE has written. None until that has run."""
         self._view = database.freeze()
         self._not_in_base: set[bytes] = set()
         """Keys without a row that the view has but the base has not, because the view was taken after their creation."""
@@ -91,8 +93,18 @@ class Base:
         """Return the keys of a slot that have a row."""
         return self._slots.get(slot, ())
 
+    def written_by_others(self) -> list[bytes]:
+        """Return :attr:`others`, or before the first BRANCH.RESTORE the key of any row."""
+        return next(([rows[0][0]] for _, rows in self.by_slot()), []) if self.others is None else self.others
+
+    def set_others(self, keys: list[bytes]) -> None:
+        self._keyspace.on_rollback(setattr, self, "others", self.others)
+        self.others = keys
+
     def key_changed(self, key: bytes) -> None:
         """Record a change to a key of the branch."""
+        if self.others == [] and not (self._keyspace.removes_keys or self._keyspace.removes_fields):
+            self.set_others([key])
         rows = self._slots.get(key_slot(key), {})
         is_deleted = self._database.stored(key) is None
         if key not in rows:

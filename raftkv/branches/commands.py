@@ -1,4 +1,4 @@
-"""The BRANCH commands. Branch names are global, so all but BRANCH.CREATE work from any linearizable database.
+"""The BRANCH commands. Branch names are global, so those that name an existing one work from any linearizable database.
 
 Key patterns in ACLs apply to all databases alike, so they cover the keys of a branch too. The commands here use keys
 without naming them, and need access to all that they could use.
@@ -20,6 +20,7 @@ from raftkv.branches.merge import Strategy, merge
 from raftkv.branches.table import Branch, Branches
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
+from raftkv.commands.dump_restore import restore
 from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, Context, command
@@ -31,12 +32,13 @@ from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.slots import SLOTS
-from raftkv.versions import LATEST, V9, V10
+from raftkv.versions import LATEST, V9, V10, V11
 
 _DIFF_WORK_MAX: Final = WORK_MAX // 5
 _STEPS_PER_WORK: Final = 1000
 _OWN_SLOTS: Final = b"SHARD"
 """Follows the options of BRANCH.DIFF if the caller asks every shard."""
+_ONLY_RESTORED: Final = b"ONLYRESTORED"
 _branch_command = partial(command, group="branches", since="raftkv 0.1.0", version=V9)
 
 
@@ -146,11 +148,56 @@ def diff(ctx: Context, argv: Argv) -> Reply:
     return [b"%d" % cursor, found]
 
 
+def _require_only_restored(branch: Branch) -> None:
+    for key in branch.base.written_by_others():
+        raise CommandError(
+            f"another command than BRANCH.RESTORE has written the key '{printable_arg(key)}' to {branch.header} in database "
+            f"{branch.header.database}, so nothing was done; move its keys elsewhere before you merge or drop the branch"
+        )
+
+
+@versioned
+def _split_condition(ctx: Context, argv: Argv) -> Argv:
+    """Check a last option ONLYRESTORED, and return the call without it."""
+    if len(argv) < 3 or argv[-1].upper() != _ONLY_RESTORED:
+        return argv
+    if (table := _find_table(ctx)) is not None and argv[1] in table.by_name:
+        _require_only_restored(table.by_name[argv[1]])
+    return argv[:-1]
+
+
+@_branch_command(
+    "BRANCH.RESTORE",
+    arity=-4,
+    flags="write denyoom dangerous noscript",
+    keys=(1, 1, 1),
+    since="raftkv 0.3.0",
+    version=V11,
+    syntax="key ttl serialized-value [REPLACE] [ABSTTL]",
+    complexity="As RESTORE",
+    summary="RESTORE, unless another command has written to the selected branch. ONLYRESTORED is the same condition.",
+    alias_of="RESTORE",
+    key_flags="OW update",
+    events=emits_or_deletes(b"restore", GENERIC),
+    growth=Growth.AMPLIFYING,
+)
+def restore_in_branch(ctx: Context, argv: Argv) -> Reply:
+    table = _find_table(ctx)
+    for branch in () if table is None else table.by_name.values():
+        if branch.header.database == ctx.db_index:
+            _require_only_restored(branch)
+            reply = restore(ctx, argv)
+            branch.base.set_others([])
+            return reply
+    return restore(ctx, argv)
+
+
 @_branch_command(
     "BRANCH.MERGE",
     arity=-2,
     flags="write denyoom noscript",
-    syntax="name [OURS | THEIRS] [PARTIAL]",
+    new_options=NewOptions(V11, _ONLY_RESTORED, lambda argv: argv[2:]),
+    syntax="name [OURS | THEIRS] [PARTIAL] [ONLYRESTORED]",
     complexity="O(N + M) for N keys written in the branch and the size M of their values",
     summary="Atomically apply the changes of a branch to its parent. If both have changed a key, OURS keeps the parent's "
     "value and THEIRS takes the branch's; otherwise nothing is merged. PARTIAL merges as much as one log entry allows.",
@@ -162,7 +209,7 @@ def diff(ctx: Context, argv: Argv) -> Reply:
 )
 def merge_branch(ctx: Context, argv: Argv) -> Reply:
     strategy, is_partial = None, False
-    for word in map(bytes.upper, argv[2:]):
+    for word in map(bytes.upper, _split_condition(ctx, argv)[2:]):
         if word in {b"OURS", b"THEIRS"} and strategy is None:
             strategy = Strategy[word.decode()]
         elif word == b"PARTIAL":
@@ -180,7 +227,7 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
     arity=-2,
     flags="write dangerous noscript",
     new_options=NewOptions(V10, b"IFUNCHANGED", lambda argv: argv[2:]),
-    syntax="name [IFUNCHANGED]",
+    syntax="name [IFUNCHANGED] [ONLYRESTORED]",
     complexity="O(N) for N keys that the branch does not share",
     summary="Discard a branch with its changes and rules, and leave its database empty. Returns 1 if the branch existed. "
     "With IFUNCHANGED, fail if it has changes that are not merged.",
@@ -190,7 +237,7 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
 )
 @versioned
 def drop(ctx: Context, argv: Argv) -> Reply:
-    options = [word.upper() for word in argv[2:]]
+    options = [word.upper() for word in _split_condition(ctx, argv)[2:]]
     if options not in ([], [b"IFUNCHANGED"]):
         raise syntax_error()
     table = _find_table(ctx)

@@ -59,11 +59,18 @@ class MovedRows(msgspec.Struct, array_like=True):
     headers: list[BranchHeader] = []
     database: int = 0
     rows: list[Row] = []
+    others: list[bytes] | None = None
+
+
+class _SavedRows(msgspec.Struct, array_like=True):
+    name: bytes
+    rows: list[Row]
+    others: list[bytes] | None = None
 
 
 decode_moved: Final = msgspec.msgpack.Decoder(MovedRows).decode
 _decode_headers: Final = msgspec.msgpack.Decoder(list[BranchHeader]).decode
-_decode_rows: Final = msgspec.msgpack.Decoder(tuple[bytes, list[Row]]).decode
+_decode_rows: Final = msgspec.msgpack.Decoder(_SavedRows).decode
 
 
 @register
@@ -164,14 +171,17 @@ class Branches(Extension):
         for name, branch in self.by_name.items():
             for rows in _in_batches(row for _, own in branch.base.by_slot() for row in own):
                 yield encode_msgpack((name, rows))
+            if branch.base.others is not None:
+                yield encode_msgpack(_SavedRows(name, [], branch.base.others))
 
     def load_record(self, record: bytes, /) -> None:
         if not self.by_name:
             self._load_headers(_decode_headers(record))
             return
-        name, rows = _decode_rows(record)
+        name, rows, others = msgspec.structs.astuple(_decode_rows(record))
         if name not in self.by_name:
             raise ValueError("a base belongs to no branch")
+        self.by_name[name].base.others = others
         for key, base in rows:
             self.by_name[name].base.add(key, base)
 
@@ -196,7 +206,9 @@ class Branches(Extension):
 
     @property
     def checksum(self) -> int:
-        checksums = [branch.base.checksum for branch in self.by_name.values()]
+        checksums = [
+            base.checksum if base.others is None else (base.checksum, base.others) for _, base in self.by_name.values()
+        ]
         return xxh3_64_intdigest(encode_msgpack((self.headers(), checksums)))
 
     # ------------------------------------------------------------ slot moves
@@ -207,7 +219,9 @@ class Branches(Extension):
         records = [MovedRows(slots[0], slots[-1], self.headers())]
         for header, base in self.by_name.values():
             batches = _in_batches([(key, kept and kept.shifted(shift_ms)) for key, kept in base.moving_with(slots)])
-            records += [MovedRows(slots[0], slots[-1], [], header.database, rows) for rows in batches]
+            records += [
+                MovedRows(slots[0], slots[-1], [], header.database, rows, base.others) for rows in [*batches] or [[]]
+            ]
         return map(encode_msgpack, records)
 
     @classmethod
@@ -223,6 +237,9 @@ class Branches(Extension):
         for moved in map(decode_moved, records):
             slots = range(moved.first, moved.last + 1)
             if (base := bases.get(moved.database)) is not None:  # a restore may take slots from an older backup
+                if base.others is not None or moved.others is not None:
+                    arrived = [key for key, _ in moved.rows[:1]] if moved.others is None else moved.others
+                    base.others = base.written_by_others() or arrived
                 for key, kept in moved.rows:
                     if key not in base.rows_in(key_slot(key)):
                         base.add(key, kept)

@@ -504,7 +504,7 @@ class Command:
     def uses_database(self) -> bool:
         """Whether the command needs the selected database."""
         if self.group == "branches":  # their names are global
-            return self.name == "BRANCH.CREATE"
+            return self.name in {"BRANCH.CREATE", "BRANCH.RESTORE"}
         return self.scope == "data" or self.name == "MIGRATE"
 
     @versioned

@@ -761,6 +761,17 @@ def branched_machine() -> StateMachine:
     return machine
 
 
+def machine_with_restored_branch() -> StateMachine:
+    """Return a state whose branch has a key from BRANCH.RESTORE, and one from another command."""
+    machine, writes = (
+        StateMachine(),
+        plain_group([b"BRANCH.RESTORE", b"a", b"0", IMPORTED_SERIES], [b"SET", b"b", b"1"]),
+    )
+    groups = plain_group([b"BRANCH.CREATE", b"one"]), writes._replace(database=15)
+    machine.apply(1, header(STAMP_MS, V11) + b"".join(map(encode_group, groups)))
+    return machine
+
+
 def machine_with_reserved_copies() -> StateMachine:
     """Return a state whose limits name a branch, and whose growth includes what that branch has copied."""
     machine = StateMachine()
@@ -1458,6 +1469,10 @@ def current() -> Iterator[tuple[str, Any]]:
     yield (
         "snapshot-1-state-6-cluster-11-trimmed",
         lambda path: write_machine_snapshot(path, machine_with_trimmed_part()),
+    )
+    yield (
+        "snapshot-1-state-6-cluster-11-restored",
+        lambda path: write_machine_snapshot(path, machine_with_restored_branch()),
     )
     yield "snapshot-1-state-6-cluster-11-pieces", write_snapshot_in_pieces
     if FORM == "c":  # Python only reads the compact form

@@ -14,7 +14,7 @@ import typer
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.options import Database
 from raftkv.cli.storage.diff import line
-from raftkv.errors import PartialError, RaftKVError
+from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.rollback.branch import RollbackBranch
@@ -137,7 +137,7 @@ def rollback(
         if branch.shards and to_index is not None:
             raise typer.BadParameter("each shard has its own log indexes; use --to-time", param_hint="--to-index")
         branch.create(branch_db)
-        index, time_ms = branch.load(point, os.fsencode(prefix), report.add, apply or keep_branch, apply)
+        index, time_ms = branch.load(point, os.fsencode(prefix), report.add, apply or keep_branch)
         keeps = keep_branch  # only now, so that a partly loaded branch is always dropped
         if apply and report.counts.total():
             is_merging = True
@@ -175,8 +175,6 @@ def _drop(branch: RollbackBranch) -> bool:
 
 def _consequence(error: Exception, merged: Counter[str], *, is_unknown: bool) -> str:
     """Say what a failure has left behind, and what to do."""
-    if isinstance(error, PartialError):
-        return "The rollback was applied."
     if is_unknown:
         return "The rollback may or may not have been applied."
     done = merged["added"] + merged["changed"] + merged["deleted"]

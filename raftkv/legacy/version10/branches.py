@@ -44,6 +44,11 @@ def _all_words(argv: Argv, _version: int) -> Argv:
     return argv[2:]
 
 
+@replaces(commands._split_condition)
+def _no_condition(_ctx: Context, argv: Argv) -> Argv:
+    return argv
+
+
 @replaces(keys._check_keeps_database)
 def _allow(_ctx: Context) -> None:
     """A script could drop its own branch, and then wrote to the freed database."""

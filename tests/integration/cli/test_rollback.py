@@ -244,31 +244,19 @@ def damage(db):
     return "--to-index", good, "--prefix", "app:", "--branch-db", 7, "--apply"
 
 
-@pytest.mark.parametrize("write", ["SET app:a other", "DEL app:a", "EXPIRE app:a 9999", "SET app:new other"])
-def test_a_write_to_one_of_the_tools_keys_is_not_merged(shared_cluster, db, monkeypatch, write):
+@pytest.mark.parametrize("step", ["BRANCH.RESTORE", "BRANCH.MERGE"])
+@pytest.mark.parametrize(
+    "write", ["SET app:a other", "DEL app:a", "EXPIRE app:a 9999", "SET app:new other", "SET queue job"]
+)
+def test_a_write_of_another_client_is_not_merged(shared_cluster, db, monkeypatch, step, write):
     options = damage(db)
-    write_to_branch_before(monkeypatch, shared_cluster, "BRANCH.DIFF", write)
+    write_to_branch_before(monkeypatch, shared_cluster, step, write)
     done = rollback(shared_cluster, *options, code=1)
+    branch = db.branch_list()[0].name
+    db.branch_drop(branch)
+    assert db.mget("app:a", "app:new", "queue") == [b"bad", b"bad", None]
     assert f"written the key '{write.split()[1]}'" in done.stderr
-    assert db.mget("app:a", "app:new") == [b"bad", b"bad"]
-    db.branch_drop(db.branch_list()[0].name)
-
-
-def test_a_write_is_not_taken_for_the_tools_own(shared_cluster, db, monkeypatch):
-    options = damage(db)
-    write_to_branch_before(monkeypatch, shared_cluster, "PEXPIRETIME", "SET app:a other")
-    rollback(shared_cluster, *options)
-    assert db.mget("app:a", "app:new") == [b"good", None]
-
-
-@pytest.mark.parametrize("write", ["SET app:a other", "SET queue job"])
-def test_a_write_after_the_last_check_is_reported(shared_cluster, db, monkeypatch, write):
-    options = damage(db)
-    write_to_branch_before(monkeypatch, shared_cluster, "BRANCH.MERGE", write)
-    done = rollback(shared_cluster, *options, code=1)
-    assert "another client" in done.stderr
-    assert "The rollback was applied" in done.stderr
-    db.branch_drop(db.branch_list()[0].name)
+    assert "Nothing was changed" in done.stderr
 
 
 def test_expiry_in_the_branch_is_no_write_of_another_client(shared_cluster, db, monkeypatch):
@@ -288,9 +276,14 @@ def test_expiry_in_the_branch_is_no_write_of_another_client(shared_cluster, db, 
     assert (db.get("app:a"), db.hkeys("app:hash")) == (None, [b"stays"])
 
 
-def test_a_preview_drops_its_branch_at_cluster_version_9(make_cluster):
-    cluster = make_cluster(1, max_cluster_version=9)
+@pytest.mark.parametrize("version", [9, 10])
+def test_earlier_cluster_versions_roll_back_and_keep_the_keys_of_others(make_cluster, monkeypatch, version):
+    cluster = make_cluster(1, max_cluster_version=version)
     with RaftKV(cluster.addresses) as db:
-        db.set("app:a", "good")
-        rollback(cluster, "--to-index", db.token(), "--prefix", "app:")
-        assert db.branch_list() == []
+        *options, apply = damage(db)
+        rollback(cluster, *options)
+        rollback(cluster, *options, apply)
+        assert (db.mget("app:a", "app:new"), db.branch_list()) == ([b"good", None], [])
+        write_to_branch_before(monkeypatch, cluster, "BRANCH.DIFF", "SET queue job")
+        assert "written the key 'queue'" in rollback(cluster, *damage(db), code=1).stderr
+        assert (db.mget("app:a", "queue"), len(db.branch_list())) == ([b"bad", None], 1)

@@ -18,6 +18,7 @@ from raftkv.machine.modes import modes_group
 from raftkv.machine.rdb_export import export_rdb
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.store.extensions import sharding_veto
+from raftkv.store.rdb.writer import payload
 from raftkv.store.slots import OWNED, SLOTS
 from raftkv.versions import V8, V9, V10
 from tests.unit.cold_values import LINES, spill
@@ -389,3 +390,22 @@ def test_the_diff_of_a_large_slot_may_leave_the_process():
     context = Context(node.machine.keyspace, give_way=lambda _context, steps: announced.append(steps))
     assert len(diff_command(context, [b"BRANCH.DIFF", b"b"])[1]) == 5000
     assert announced
+
+
+RESTORE = ["BRANCH.RESTORE", "k", 0, payload(b"old"), "REPLACE"]
+
+
+@pytest.mark.parametrize("writes", [["SET j 1"], [RESTORE, "SET k 1"], [RESTORE, "DEL k"], [RESTORE, "EXPIRE k 99"]])
+def test_onlyrestored_refuses_a_branch_that_another_command_has_written(writes):
+    node = branched(in_branch=writes)
+    for command in (f"{MERGE} ONLYRESTORED", f"{DROP} ONLYRESTORED", RESTORE):
+        assert "has written the key" in error_of(node.write(command, database=15))
+    assert (node.read("DBSIZE"), node.write(DROP)) == (0, 1)
+
+
+def test_onlyrestored_accepts_restores_from_cluster_version_11():
+    node = branched(in_branch=[RESTORE, RESTORE])
+    for command in (MERGE, DROP):
+        assert error_of(node.write(f"{command} ONLYRESTORED", version=V10)) == "ERR syntax error"
+    assert node.write(f"{MERGE} ONLYRESTORED")[b"added"] == 1
+    assert (node.write(f"{DROP} ONLYRESTORED"), node.read("GET k")) == (1, b"old")

@@ -12,7 +12,10 @@ from raftkv.machine.shards import orders
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
 from raftkv.offline.past import PastState, check_points, shard_point
 from raftkv.serialization import encode_msgpack
+from raftkv.store.rdb.writer import payload
+from raftkv.store.slots import key_slot
 from raftkv.versions import V10
+from tests.golden.write import plain_group
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT, ShardMachine, words
 from tests.unit.server.shards.harness import World
 from tests.unit.server.shards.twin_world import key_on, run
@@ -138,3 +141,35 @@ def test_a_rollback_includes_a_prepared_part_if_it_was_decided(is_decided, line,
         if key.if_decided == (key.difference.key in decided)
     }
     assert found == ({} if prefix else {b"b": "string" if is_decided else "list", b"{b}later": None})
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("on_source", "on_target", "other"),
+    [
+        ("RESTORE", "", None),
+        ("", "RESTORE", None),
+        ("RESTORE", "RESTORE", None),
+        ("RESTORE DEL", "", "{a}k"),
+        ("SET", "RESTORE", "{a}k"),
+        ("RESTORE", "SET", "{b}k"),
+    ],
+)
+def test_a_move_carries_what_other_commands_have_written(on_source, on_target, other, restarts):
+    source, target = ShardMachine(), ShardMachine(1)
+    source.run("BRANCH.CREATE b")
+    source.order(orders.Enlist(0, DIRECTORY))
+    source.move(target, key_slot(b"b"))
+    for shard, key, steps in ((source, b"{a}k", on_source), (target, b"{b}k", on_target)):
+        calls = {
+            "RESTORE": [b"BRANCH.RESTORE", key, b"0", payload(b"old")],
+            "SET": [b"SET", key, b"1"],
+            "DEL": [b"DEL", key],
+        }
+        for step in steps.split():
+            shard.apply(plain_group(calls[step])._replace(database=15))
+    source.move(target)
+    if restarts:
+        target.restart()
+    outcome = str(prepare(target, "BRANCH.MERGE b ONLYRESTORED"))
+    assert f"written the key '{other}'" in outcome.replace("\\", "") if other else "written the key" not in outcome

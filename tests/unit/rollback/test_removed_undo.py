@@ -22,6 +22,7 @@ from raftkv.store.database import Database
 from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.rdb.writer import payload
 from raftkv.store.value_types.registry import BY_NUMBER
 from tests.repetition import in_soak
 from tests.unit.branches import test_copies, test_fences
@@ -86,6 +87,13 @@ def merged_branch():
     twins.commit(TXN, commands("SET {t}new 1"))
     twins.refuse(in_transaction, commands("BRANCH.MERGE b"))
     twins.commit(TXN, commands("SET {t}list 1"))
+    twins.compare()
+
+
+def restored_branch():
+    twins = Twins(PROFILES["branch"])
+    twins.commit(TXN, commands("BRANCH.MERGE b THEIRS"))
+    twins.refuse(in_transaction, [[b"BRANCH.RESTORE", b"{t}new", b"0", payload(b"old")]])
     twins.compare()
 
 
@@ -154,6 +162,7 @@ CALL_SITES = {
     "eventual/view.py self._saved.clear": eventual_history(0),
     "eventual/view.py setattr": eventual_history(5),
     "branches/base.py self._use_view": merged_branch,
+    "branches/base.py setattr": restored_branch,
     "branches/table.py self._restore": sequence("branches", "parent"),
     "branches/table.py self.by_name.pop(header.name).base.release": sequence("branches", "parent"),
     "history/state.py history.drop": sequence("history"),
