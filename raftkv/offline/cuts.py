@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping
 from itertools import permutations
 from typing import NamedTuple
 
-from raftkv.history.versions import CommitTime
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.placing import Adopt
 from raftkv.machine.shards.state import Move
@@ -30,7 +29,7 @@ class Progress(NamedTuple):
     committed: Mapping[int, int]
     decided_sums: Mapping[int, IdSum]
     committed_sums: Mapping[int, IdSum]
-    decisions: Mapping[TransactionId, CommitTime | None]
+    decisions: Mapping[TransactionId, tuple[int, int] | None]
     """The transactions that are known here to have committed, with their commit times if there is history."""
     prepared: Mapping[TransactionId, int]
     """The decider of each prepared part that is ready to commit."""
@@ -83,7 +82,7 @@ class Conflict(NamedTuple):
         return f"slots moved between shards {self.ahead} and {self.behind}, or placement rules or eventual databases changed, after the point of shard {self.behind}"
 
 
-def parts_to_commit(cut: Mapping[int, Progress], number: int) -> dict[TransactionId, CommitTime | None]:
+def parts_to_commit(cut: Mapping[int, Progress], number: int) -> dict[TransactionId, tuple[int, int] | None]:
     """Return the prepared parts of a shard that the cut shows as decided, with their commit times."""
     decisions = {name: cut[decider].decisions for name, decider in cut[number].prepared.items() if decider in cut}
     return {name: known[name] for name, known in decisions.items() if name in known}

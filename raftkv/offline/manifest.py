@@ -26,7 +26,6 @@ from persistence.directory import write_file
 from persistence.files import Files, OsFiles, join, read_file
 from persistence.storage import is_directory, parent_of
 from raftkv.errors import InvariantError, RaftKVError
-from raftkv.history.versions import CommitTime
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.state import ShardState
@@ -61,7 +60,7 @@ class Part(Struct, frozen=True):
     """Older sources of this shard, each with those of the ``slots`` that a restore takes from it."""
     commits: tuple[str, ...] | UnsetType = UNSET
     """The transactions whose prepared parts a restore commits. It aborts the others."""
-    commit_times: tuple[tuple[str, CommitTime], ...] | UnsetType = UNSET
+    commit_times: tuple[tuple[str, tuple[Natural, Natural]], ...] | UnsetType = UNSET
     """When history shows those parts."""
 
     @property

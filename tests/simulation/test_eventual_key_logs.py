@@ -130,7 +130,7 @@ def test_a_history_that_cannot_be_read_holds_up_only_its_stripe():
     assert two.run("GET", "{k}a") == b"new"
 
 
-def test_a_stripe_whose_transfer_fails_waits_and_lets_the_others_pass(monkeypatch, reports):  # noqa: F811
+def test_a_stripe_whose_transfer_fails_waits_and_lets_the_others_pass(monkeypatch, reports):  # noqa: F811 -- a fixture
     world = EventualSimulation(1, nodes=2, drain_threshold=1)
     one, two = world.members.values()
     world.settle(0.2)
