@@ -355,9 +355,8 @@ def keep_order(chunk: Sequence[Request], *, is_ordered: bool, by_key: bool) -> l
         has_run = request.done and not has_failed
         if has_run or (request.in_doubt and not is_ordered):
             for earlier in chain.from_iterable(waiting.pop(key, ()) for key in keys):
-                if not earlier.done and (
-                    has_run or not earlier.in_doubt
-                ):  # those in doubt have run in order, if at all
+                # Those in doubt have run in order, if at all.
+                if not earlier.done and (has_run or not earlier.in_doubt):
                     earlier.reject(BusyError("not retried, because a later command of the pipeline may have run"))
         if not request.done:
             is_behind = True

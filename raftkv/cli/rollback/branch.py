@@ -101,9 +101,8 @@ class RollbackBranch:
 
     def create(self, number: int | None) -> None:
         """Create the branch, as a copy of the present, in database ``number`` or else in an unused one."""
-        self._is_guarded = self._drop(
-            "ONLYRESTORED"
-        )  # also refuses a user who could create the branch but not remove it
+        # This also refuses a user who could create the branch but not remove it.
+        self._is_guarded = self._drop("ONLYRESTORED")
         options = [] if number is None else ["DB", str(number)]
         self.number = self._request("BRANCH.CREATE", self.name, "NOINDEXES", *options)
 
