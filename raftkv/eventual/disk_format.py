@@ -131,7 +131,8 @@ def _rows(store: Store, content: Iterable[bytes]) -> Iterator[list[bytes]]:
         if isinstance(record, KeyLog):
             name = record.database, record.key
             own = replays.pop(name, None) or KeyReplay(store, *name, CELLS)
-            own.add(record)
+            for raw in record.records:
+                own.apply(raw)
             if record.is_last:
                 yield own.finish() or []
             else:

@@ -21,9 +21,8 @@ from typing import Final, TypeAlias
 import msgspec
 import zstandard
 
-from raftkv.errors import InvariantError
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.chunks import CHUNK_MARK, Chunk, KeyLog, cell_count, decode_chunk, read_rows, scan
+from raftkv.eventual.chunks import CHUNK_MARK, Chunk, cell_count, decode_chunk, read_rows, scan
 from raftkv.eventual.contents import LARGE, LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, EncodedOperation, KeyRow, Operation, decode_operation, decode_row, encode
@@ -46,14 +45,6 @@ def _vector(stamps: Iterable[Timestamp]) -> VersionVector:
     return {replica_of(stamp): stamp for stamp in stamps}
 
 
-class _Staged(deque[Chunk]):
-    """The chunks of an unfinished transfer. Their key logs, which may be far larger than the keys, are replayed at once."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.replays: dict[tuple[int, bytes], KeyReplay] = {}
-
-
 def stage(store: Store, chunk: Chunk, max_cells: int) -> StripeMerge | None:
     """Buffer one chunk of an incoming full sync. On the last chunk, return the :class:`StripeMerge` for the caller to
     run.
@@ -61,19 +52,13 @@ def stage(store: Store, chunk: Chunk, max_cells: int) -> StripeMerge | None:
     Raise ValueError if an earlier chunk is missing.
     """
     if not chunk.number:
-        store.staged[chunk.sender] = _Staged()
+        store.staged[chunk.sender] = deque()
     if len(store.staged.get(chunk.sender, ())) != chunk.number:
         raise ValueError(f"chunk {chunk.number} of stripe {chunk.stripe} is out of order")
-    replays = store.staged[chunk.sender].replays
-    for log in chunk.logs:
-        if (name := (log.database, log.key)) not in replays:
-            replays[name] = KeyReplay(store, *name, max_cells)
-            replays[name].begin_with_own_copy()
-        replays[name].add(log)
     # The rows of packed keys are many times larger than the keys. Only the last row can be too large to copy.
     compressed = memoryview(zstandard.compress(encode(chunk.rows[:-1]), 1))
     rows = [bytes(compressed), *chunk.rows[-1:]]  # a copy, because zstandard keeps the unused part of its buffer
-    store.staged[chunk.sender].append(msgspec.structs.replace(chunk, rows=rows, logs=[]))
+    store.staged[chunk.sender].append(msgspec.structs.replace(chunk, rows=rows))
     return None if chunk.vector is None else StripeMerge(store, store.staged.pop(chunk.sender), max_cells)
 
 
@@ -106,41 +91,37 @@ class KeyReplay:
 
     def __init__(self, store: Store, number: int, key: bytes, max_cells: int) -> None:
         self._store, self._name, self._max_cells = store, (number, key), max_cells
-        self._errors = deque[Exception]([InvariantError("the key was quarantined when its log began to arrive")], 1)
+        self._errors: deque[Exception] = deque(maxlen=1)
         keep = self._errors.append
         self._scratch = Store(store.clock.replica, store.clock.wall_ms, lambda error, _database, _key: keep(error))
         self._scratch.format = store.format
-        self._scratch.open(number)
+        self._view = self._scratch.open(number)
 
-    def begin_with_own_copy(self) -> None:
-        """Begin with the node's copy of the key, or with its quarantine."""
+    def begin_with_own_copy(self, vector: VersionVector) -> Quarantined | None:
+        """Begin with the node's copy of the key, which reflects ``vector``. Return its quarantine, if it is in one."""
         (number, key), scratch = self._name, self._scratch
-        stripe, view = stripe_of(key), self._store.open(number)
+        stripe = stripe_of(key)
         rows = [row for row, _ in read_rows(self._store, stripe, self._max_cells, self._name)]
-        scratch.seen[stripe].update(self._store.seen[stripe])
-        if (held := view.quarantined.get(key)) is None:
+        scratch.seen[stripe].update(vector)
+        if (held := self._store.views[number].quarantined.get(key)) is None:
             fill(scratch, map(decode_row, rows))
         else:
             scratch.withheld[stripe] = 1
-            own = scratch.views[number].quarantined[key] = Quarantined(number, key, {})
-            own.track_copy(held)
+            self._view.quarantined[key] = Quarantined(number, key, {})
+            self._view.quarantined[key].track_copy(held)
+        return held
 
-    def add(self, log: KeyLog) -> None:
-        """Replay the next piece. After the last, only the result is kept."""
-        for raw in log.records:
-            replay_record(self._scratch, decode_record(raw), self._max_cells)
-        if log.is_last:
-            self._rows = [row for row, _ in read_rows(self._scratch, log.stripe, self._max_cells)]
-            self._failed = self._scratch.views[log.database].quarantined.get(log.key)
-            del self._scratch
+    def apply(self, raw: bytes) -> None:
+        replay_record(self._scratch, decode_record(raw), self._max_cells)
 
     def finish(self) -> list[bytes] | None:
         """Return the rows of the key. If the replay has failed, quarantine the key on the node and return None."""
         number, key = self._name
-        if self._failed is None:
-            return self._rows
+        rows = [row for row, _ in read_rows(self._scratch, stripe_of(key), self._max_cells)]
+        if (failed := self._view.quarantined.get(key)) is None:
+            return rows
         held = self._store.open(number).quarantined.get(key) or self._store.quarantine(number, key, self._errors[-1])
-        held.track_copy(self._failed)  # it knows the increments that a delete must cancel
+        held.track_copy(failed)  # it knows the increments that a delete must cancel
         return None
 
 
@@ -150,7 +131,7 @@ class StripeMerge:
     Call :meth:`step` until it returns False, and pass every local operation to :meth:`record_local` meanwhile.
     """
 
-    def __init__(self, store: Store, chunks: _Staged, max_cells: int) -> None:
+    def __init__(self, store: Store, chunks: deque[Chunk], max_cells: int) -> None:
         last = chunks[-1]
         self.stripe = last.stripe
         self._store, self._max_cells = store, max_cells
@@ -214,15 +195,16 @@ class StripeMerge:
             return seen
         return self._local_vector | ({replica: seen[replica]} if replica in seen else {})
 
-    def _run(self, chunks: _Staged) -> Work:
+    def _run(self, chunks: deque[Chunk]) -> Work:
+        logs: defaultdict[tuple[int, bytes], list[bytes]] = defaultdict(list)
         for chunk in chunks:
+            for log in chunk.logs:
+                logs[log.database, log.key] += log.records
             for raw in chunk.operations:
                 self._index_operation(decode_operation(raw), self._sent)
                 yield 1
-        for (number, key), replay in chunks.replays.items():  # the keys that are quarantined on the sender
-            found = replay.finish()
-            own = map(decode_row, found) if found else iter([KeyRow(number, key, [])])
-            yield from self._merge_key(number, key, own, is_known=found is not None)
+        for (number, key), records in logs.items():
+            yield from self._merge_log(number, key, records)
         rows = (decode_row(raw) for _ in range(len(chunks)) for raw in _staged_rows(chunks.popleft()))
         for (number, key), pieces in groupby(rows, attrgetter("database", "key")):
             yield from self._merge_key(number, key, pieces)
@@ -238,6 +220,21 @@ class StripeMerge:
                 *(item for item in view.quarantined if stripe_of(item) == self.stripe),
             ]:
                 yield number, key
+
+    def _merge_log(self, number: int, key: bytes, records: list[bytes]) -> Work:
+        """Merge a key that is quarantined on the sender, which has sent the log records that this node lacks."""
+        view = self._store.open(number)
+        while True:
+            replay = KeyReplay(self._store, number, key, self._max_cells)
+            held = replay.begin_with_own_copy(self._local_vector)
+            for raw in records:
+                replay.apply(raw)
+                yield 1
+            if held in (None, view.quarantined.get(key)):  # otherwise a client has deleted the key meanwhile
+                break
+        rows = replay.finish()
+        pieces = map(decode_row, rows) if rows else iter([KeyRow(number, key, [])])
+        yield from self._merge_key(number, key, pieces, is_known=rows is not None)
 
     def _merge_key(self, number: int, key: bytes, pieces: Iterator[KeyRow], *, is_known: bool = True) -> Work:
         store, name = self._store, (number, key)

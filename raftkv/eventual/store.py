@@ -101,7 +101,7 @@ class Store:
         """The keys that await :meth:`resolve_lifetimes`, each with whether its values met in an earlier format. Such
         values have been one value since, so no part of them expires separately.
         """
-        self.staged: dict[bytes, Any] = {}
+        self.staged: dict[bytes, deque[Any]] = {}
         """The chunks received so far of each unfinished full sync, by the sender's replica ID."""
         self.observed: Callable[[int, bytes], VersionVector] | None = None
         """Set while a full sync is being merged. Given a database and key, returns the version vector that the key

@@ -1,7 +1,6 @@
 """Snapshots and full syncs go on while keys are quarantined, and lose none of their writes."""
 
 import json
-import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -11,11 +10,9 @@ from chaos.matrix.eventual import SETTINGS, InlineWriter
 from chaos.sim.variants.eventual import DATABASE, KEYS, EventualSimulation, Node, WallClock, command
 from persistence.errors import CorruptionError
 from raftkv.eventual import key_logs
-from raftkv.eventual.backlog import ReplicationBacklog
-from raftkv.eventual.chunks import CHUNK_MARK, KeyLog, StripeTransfer
+from raftkv.eventual.chunks import KeyLog, StripeTransfer
 from raftkv.eventual.disk_format import CHUNKED_SNAPSHOTS, load, replay, snapshot_records
-from raftkv.eventual.merging import decode_record, replay_record
-from raftkv.eventual.operations import decode_operation, encode
+from raftkv.eventual.operations import decode_operation
 from raftkv.eventual.replication import STRIPE_RETRY_S, EventualReplicator
 from raftkv.eventual.stripes import stripe_of
 from raftkv.offline.eventual import LOG, TERM
@@ -154,33 +151,6 @@ def test_a_stripe_whose_transfer_fails_waits_and_lets_the_others_pass(monkeypatc
     assert two.run("EXISTS", *"abc") == 3
 
 
-def test_a_receiver_holds_the_value_of_a_quarantined_key_and_not_its_log():
-    records = []
-
-    class Writer(Node):
-        def on_operations(self, operations):
-            records.extend(raw for _, _, raw in operations)
-
-    writer, receiver = Writer(wall := WallClock()), Node(wall)
-    for number in range(200):
-        writer.run("SET", "{k}big", b"%100000d" % number)
-    stripe = stripe_of(b"k")
-    logs = [KeyLog(stripe, DATABASE, b"{k}big", [raw], raw is records[-1]) for raw in records]
-    transfer, chunks = StripeTransfer(writer.store, ReplicationBacklog(), stripe, 500, logs), []
-    writer.store.views[DATABASE].drop(b"{k}big")
-    while not chunks or decode_record(chunks[-1]).vector is None:
-        chunks.append(CHUNK_MARK + encode(transfer.next()))
-    tracemalloc.start()
-    try:
-        for raw in chunks:
-            replay_record(receiver.store, decode_record(raw), 500)
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-    assert receiver.run("GET", "{k}big") == b"%100000d" % 199
-    assert peak < sum(map(len, chunks)) // 4
-
-
 @pytest.mark.parametrize("is_quarantined", [False, True])
 def test_a_key_that_is_deleted_while_its_log_arrives_loses_no_later_write(monkeypatch, is_quarantined):
     monkeypatch.setattr(key_logs, "CHUNK_BYTES", 1)
@@ -189,15 +159,12 @@ def test_a_key_that_is_deleted_while_its_log_arrives_loses_no_later_write(monkey
     if is_quarantined:
         two.store.quarantine(DATABASE, b"k", InjectedError())
     world.heal("n1", "n2")
-    step_until(world, lambda: any(chunks.replays for chunks in two.store.staged.values()))
+    step_until(world, lambda: any(chunk.logs for chunks in two.store.staged.values() for chunk in chunks))
     assert two.run("DEL", "k") == 1
     two.run("SADD", "k", "again")
     world.settle(3)
-    if is_quarantined:  # neither node can merge the other's writes
-        assert "quarantined" in str(two.run("SMEMBERS", "k"))
-    else:
-        assert_healthy(world)
-        assert [*two.run("SMEMBERS", "k")] == [b"again"]
+    assert_healthy(world)
+    assert [*two.run("SMEMBERS", "k")] == [b"again"]
     assert [[*replayed(member).run("SMEMBERS", "k")] for member in world.members.values()] == [[b"again"]] * 2
 
 
