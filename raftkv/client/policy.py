@@ -6,7 +6,7 @@ same, and a test can stand in for the cluster.
 
 When a request is retried
     ==============  =========================================================================================
-    read            always: it changes nothing. Before a write of its key, it counts as a write
+    read            always: it changes nothing
     write           always, with the same session and sequence number: the server returns the cached reply
                     to a duplicate (Raft thesis 6.3), so the write takes effect exactly once
     anything else   only if it definitely did not happen; a lost reply is UnknownOutcomeError
@@ -38,7 +38,6 @@ from typing import Any, Final
 
 from raftkv.client.batching import is_batchable
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end
-from raftkv.client.command_table import DATA_READS
 from raftkv.client.conversion import to_bytes
 from raftkv.client.effects import Effect, Exchange, Flow, Outcome, Wait, WaitFor, nested
 from raftkv.client.errors import (
@@ -333,8 +332,6 @@ class Policy:
     def run(self, requests: Sequence[Request]) -> Flow:
         """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
         budget, start = RetryBudget(self), 0
-        if len(requests) > 1 and not self.topology.eventual:
-            _run_overwritten_reads_once(requests)
         for at, request in enumerate(requests):
             if request.block_s and (keys := streams_read_from_end(request.commands[0])):
                 budget.reads_own_writes = any(item.kind is _WRITE for item in requests)
@@ -454,6 +451,8 @@ class Policy:
             return [_start_over(chunk[0]), *later]
         elif later:
             budget.renew()
+            if chunk[-1].kind is RequestKind.READ and later[0].kind is _WRITE:  # see _split
+                budget.deadline += self.monotonic() - began
         return pending + later if later else pending
 
     def _handle_outcome(
@@ -814,27 +813,21 @@ def note_assumption(outcome: Outcome, connection: Any, *, was_sent: bool) -> Non
     )
 
 
-def _run_overwritten_reads_once(requests: Sequence[Request]) -> None:
-    """Treat a read like a write if a later request may write its key. If its reply is lost, the session then repeats that
-    reply. Running the read again would show the later write.
-    """
-    first = next((at for at, request in enumerate(requests) if request.kind is RequestKind.READ), len(requests))
-    written: set[bytes] = set()
-    writes_any_key = False
-    for request in reversed(requests[first:]):
-        if request.kind is _WRITE:
-            written |= (keys := request.keys)
-            writes_any_key |= not keys or request.finds_keys
-        elif written or writes_any_key:
-            is_data_read = not request.block_s and all(argv[0].upper() in DATA_READS for argv in request.commands)
-            if is_data_read and (keys := request.keys) and (writes_any_key or not keys.isdisjoint(written)):
-                request.kind = _WRITE
-
-
 def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]]:
-    """Return the longest prefix of ``waiting`` that fits in one exchange, and the rest. One request always fits."""
+    """Return the longest prefix of ``waiting`` that fits in one exchange, and the rest. One request always fits.
+
+    A write waits for the reads that it could affect, because those run again if their replies are lost.
+    """
     commands = size = 0
+    read: set[bytes | None] = set()  # None stands for any key
+    has_writes = any(request.kind is _WRITE for request in waiting[1:EXCHANGE_COMMANDS_MAX])
     for at, request in enumerate(waiting):
+        if has_writes and (read or request.kind is RequestKind.READ):
+            keys: set[bytes | None] = {None} if request.finds_keys else {*request.keys} or {None}
+            if request.kind is RequestKind.READ:
+                read |= keys
+            elif request.kind is _WRITE and (None in read or None in keys or not read.isdisjoint(keys)):
+                return waiting[:at], list(waiting[at:])
         commands += request.replies
         for argv in request.commands:
             size += sum(map(len, argv))

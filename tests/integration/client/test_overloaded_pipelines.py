@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from chaos.patches import Patch
+from chaos.trouble import limit_memory
 from raftkv.client import AsyncRaftKV, RaftKV
 from tests.integration.conftest import wait_for_version
 
@@ -92,13 +94,15 @@ def test_a_failover_keeps_the_order_of_reads_and_writes(cluster, wait_until, fau
         loading.result()
 
 
-@pytest.mark.parametrize("number", [0, 15], ids=["linearizable", "eventual"])
-def test_a_read_before_a_write_of_its_key_gets_the_usual_reply(make_cluster, number):
-    """Such a read runs in the session, so that a retry cannot show the write."""
-    cluster = make_cluster(1, eventual="15")
+def test_large_values_are_read_before_they_are_deleted(make_cluster):
+    """Sessions have no room for these replies, and a node would go on to DEL after it had refused a GET for that."""
+    cluster, count, size = make_cluster(1, start=False, fsync="no", maxmemory="200mb"), 60, 1 << 20
+    cluster.start_patched(0, Patch.of(limit_memory, 384 << 20))
+    cluster.wait_ready()
     wait_for_version(cluster)
-    with RaftKV(cluster.addresses, db=number) as db:
-        db.zadd("z", {"a": 1.5})
-        pipeline = db.pipeline().zrange("z", 0, -1, withscores=True).get("z").delete("z").exists("z")
-        members, wrong_type, *rest = pipeline.execute(raise_on_error=False)
-    assert (members, wrong_type.code, rest) == ([(b"a", 1.5)], "WRONGTYPE", [1, 0])
+    with RaftKV(cluster.addresses, deadline_s=60) as db:
+        pipeline = db.pipeline(transaction=False)
+        for key in range(count):
+            db.setrange(key, size - 1, "x")
+            pipeline.get(key).delete(key)
+        assert [*map(len, pipeline.execute()[::2])] == [size] * count

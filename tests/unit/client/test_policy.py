@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -644,16 +646,24 @@ def test_a_bulk_load_of_different_keys_outlasts_an_overload_of_an_earlier_releas
     assert PolicyDriver().run(pipeline, [SESSION], [BUSY, 2, BUSY], [1, 3]) == [1, 2, 3]
 
 
-@pytest.mark.parametrize("later", ["DEL a", "FLUSHDB", "EVAL s 1 b"])
-def test_a_read_whose_reply_is_lost_does_not_see_a_later_write(later):
+@pytest.mark.parametrize(("first", "later"), [("GET a", "DEL a"), ("KEYS *", "DEL a"), ("GET a", "EVAL s 1 b")])
+def test_a_read_whose_reply_is_lost_does_not_see_a_later_write(first, later):
     driver = PolicyDriver()
-    assert driver.run([read("GET", "a"), write(*later.split())], [SESSION], LOST, [b"x", 1]) == [b"x", 1]
-    first, retry = (commands[0] for _, commands in driver.sent[1:])
-    assert first == retry
-    assert first.startswith("RAFT.SESSION RUN")
+    assert driver.run([read(*first.split()), write(*later.split())], LOST, [b"x"], [SESSION], [1]) == [b"x", 1]
+    assert [commands for _, commands in driver.sent[:2]] == [[first]] * 2
 
 
-def test_a_read_before_writes_to_other_keys_stays_outside_the_log():
-    driver = PolicyDriver()
-    assert driver.run([read("GET", "a"), write("DEL", "b")], [SESSION], [b"x", 1]) == [b"x", 1]
-    assert driver.sent[-1][1][0] == "GET a"
+def test_the_round_trips_between_reads_and_writes_do_not_count_against_the_deadline():
+    driver, requests = PolicyDriver(), [item for _ in range(20) for item in (write(), read("GET", "n"))]
+    driver.run([write()], [SESSION], [1])
+    flow = driver.policy.run(requests)
+    effect = next(flow)
+    with suppress(StopIteration):
+        while True:
+            driver.clock.now += 1
+            effect = flow.send(Outcome([1] * effect.replies))
+    assert [request.reply for request in requests] == [1] * 40
+
+
+def test_a_read_shares_its_exchange_with_writes_to_other_keys():
+    assert PolicyDriver().run([read("GET", "a"), write("DEL", "b")], [SESSION], [b"x", 1]) == [b"x", 1]
