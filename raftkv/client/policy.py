@@ -175,7 +175,7 @@ class RetryBudget(Retries):
         self.earlier_error: RaftKVError | None = None
         """What ``last_error`` may hide: a node's CLUSTERDOWN, or the error before the deadline cut an attempt short."""
         self.reads_own_writes = False
-        """Whether it is a pipeline with writes that is sent in parts, so that its reads must go to the leader too."""
+        """Whether it is a pipeline with writes, whose reads go to the leader even if they are sent apart from those."""
 
     def renew(self) -> None:
         """Reset the failure counts after a success."""
@@ -332,9 +332,9 @@ class Policy:
     def run(self, requests: Sequence[Request]) -> Flow:
         """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
         budget, start = RetryBudget(self), 0
+        budget.reads_own_writes = len(requests) > 1 and any(item.kind is _WRITE for item in requests)
         for at, request in enumerate(requests):
             if request.block_s and (keys := streams_read_from_end(request.commands[0])):
-                budget.reads_own_writes = any(item.kind is _WRITE for item in requests)
                 yield from self._run(requests[start:at], budget)  # they may add to its streams
                 yield from self._pin_stream_ids(request, keys, budget)
                 start = at

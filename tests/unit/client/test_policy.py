@@ -667,3 +667,15 @@ def test_the_round_trips_between_reads_and_writes_do_not_count_against_the_deadl
 
 def test_a_read_shares_its_exchange_with_writes_to_other_keys():
     assert PolicyDriver().run([read("GET", "a"), write("DEL", "b")], [SESSION], [b"x", 1]) == [b"x", 1]
+
+
+@pytest.mark.parametrize("count", [1, 600], ids=["before a write of its key", "too long for one exchange"])
+def test_every_part_of_a_pipeline_with_a_write_goes_to_the_leader(count):
+    driver = PolicyDriver(reads="local")
+    driver.policy.nodes.leader = "b:2"
+    driver.run([write()], [SESSION], [1])
+    driver.run([read()], [b"x"])  # the next turn is a follower's
+    driver.sent.clear()
+    reads = [[b"x"] * min(512, count - at) for at in range(0, count, 512)]
+    driver.run([*(read("GET", "a") for _ in range(count)), write("DEL", "a")], *reads, [1])
+    assert {address for address, _ in driver.sent} == {"b:2"}
