@@ -42,7 +42,8 @@ class CheckedKeyspace:
             return error
         slots = {key_slot(key) for key in command.keys_of(argv)}
         before = {slot: slot_digest(context.db, slot) for slot in slots}
-        definitions = self._definitions()
+        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # it keeps its earlier writes, unless raftkv refuses it
+        definitions = self._definitions(is_script)
         self._touched.clear()
         gate, context.follow_ups = self.keyspace.write_gate, self
         try:
@@ -50,9 +51,8 @@ class CheckedKeyspace:
         except CommandError as error:
             reply = error
         check_equal("a command changed its arguments", original_argv, argv)
-        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # it keeps its earlier writes, unless raftkv refuses it
         may_change = command.write and not isinstance(reply, RefusedError if is_script else CommandError)
-        if not may_change and (self._touched or definitions != self._definitions()):
+        if not may_change and (self._touched or definitions != self._definitions(is_script)):
             raise CheckError("a read or a refused command changed the state", format_command(argv))
         for slot in slots.difference(map(key_slot, self._touched)):
             if slot_digest(context.db, slot) != before[slot]:
@@ -73,8 +73,11 @@ class CheckedKeyspace:
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
         return Runner().put_back(context, database, undo)
 
-    def _definitions(self) -> object:
-        return self.keyspace.library.digest(), [extension.checksum for extension in extensions_of(self.keyspace)]
+    def _definitions(self, is_script: bool) -> object:
+        """As in Redis, EVAL caches its script whatever the result, so that does not count as a change."""
+        library = self.keyspace.library
+        code = library.functions if is_script else library.digest()
+        return code, [extension.checksum for extension in extensions_of(self.keyspace)]
 
 
 def run(steps: Sequence[Step]) -> None:

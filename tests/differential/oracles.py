@@ -25,7 +25,7 @@ class Oracle(NamedTuple):
 
 
 def _find(variable: str, path: str) -> str | None:
-    return os.environ.get(variable) or shutil.which(_BUILD / path)
+    return os.environ.get(variable) or shutil.which(str(_BUILD / path))
 
 
 REDIS_7 = Oracle("redis-server", shutil.which("redis-server"))
