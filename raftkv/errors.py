@@ -14,6 +14,11 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
+"""Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
+IN_DOUBT: Final = frozenset({"UNKNOWN", "MISCONF"})
+"""Error codes meaning that the command may have happened: the node lost leadership or stopped while handling it."""
+RESENT: Final = REFUSED | IN_DOUBT | {"SESSIONEXPIRED"}
 BAD_VALUES_MAX: Final = 100
 """The maximum number of keys reported at once as having values that cannot be digested or written to a snapshot."""
 BAD_KEY_BYTES_MAX: Final = 1024

@@ -60,9 +60,12 @@ from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
     BEHIND_REFUSAL,
+    IN_DOUBT,
     NEEDS_OTHER_SLOTS,
     NO_DATABASE,
     NOW_SHARDED,
+    REFUSED,
+    RESENT,
     SESSIONS_FULL,
     AuthError,
     BusyError,
@@ -74,7 +77,7 @@ from raftkv.errors import (
 )
 from raftkv.protocol.command_encoder import encode_commands
 from raftkv.protocol.decoder import ResponseError
-from raftkv.routing.delivery import IN_DOUBT, REFUSED, RESENT, Failure, Next
+from raftkv.routing.delivery import Failure, Next
 from raftkv.routing.retries import Retries
 from raftkv.routing.slots import Redirect, parse_redirect
 

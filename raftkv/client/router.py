@@ -148,7 +148,9 @@ class Router:
         is_coordinated = request.crosses_slots or (finds_keys and not request.is_script)
         if is_coordinated and not request.in_doubt and (self._topology.is_spread or not self._is_eventual(request)):
             request.whole_keyspace = True
-        request.is_strict = finds_keys and request.is_script and self._topology.orders_pipelines
+        # Outside a session, STRICT also keeps a script's own error from looking like the node's.
+        needs_mode = finds_keys or (self._topology.eventual and request.kind is RequestKind.READ)
+        request.is_strict = needs_mode and request.is_script and self._topology.orders_pipelines
         return request.spans_shards or request.whole_keyspace or request.crosses_slots or finds_keys
 
     def _is_eventual(self, request: Request) -> bool:

@@ -227,6 +227,8 @@ class Context(msgspec.Struct, eq=False):
     """Whether a script has called the command."""
     via_proxy: bool = False
     """Whether the script that is about to start came through the proxy, whose clients expect one keyspace."""
+    sender_retries: bool = False
+    """Whether the request comes from a session or the Python client, and so is sent again after a temporary error."""
     on_caught_error: Callable[[str], None] | None = None
     """Receives the code of each command error that a script catches, for this node's statistics."""
     meter: GrowthMeter | None = None

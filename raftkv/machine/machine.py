@@ -610,7 +610,7 @@ class StateMachine:
             return self.origins.run(context, group, requests, needs_replies)
         if aborted is not None:
             return aborted
-        context.db_index = group.database
+        context.db_index, context.sender_retries = group.database, run is not None
         if kind == PLAIN and run is None:
             return self._apply_plain(context, group, requests, needs_replies)
         if run is not None and group.numbers:

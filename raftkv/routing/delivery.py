@@ -14,13 +14,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
-
-REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
-"""Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
-IN_DOUBT: Final = frozenset({"UNKNOWN", "MISCONF"})
-"""Error codes meaning that the command may have happened: the node lost leadership or stopped while handling it."""
-RESENT: Final = REFUSED | IN_DOUBT | {"SESSIONEXPIRED"}
 
 
 class Failure(Enum):

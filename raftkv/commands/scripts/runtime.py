@@ -19,7 +19,7 @@ from raftkv.commands.registry import TABLE, Argv, Command, Context
 from raftkv.commands.request_memory import PAIR_BYTES, new_budget
 from raftkv.commands.scripts.locks import ACQUIRE_WITH_TOKEN, check_fencing_counter
 from raftkv.commands.scripts.refusals import Refusals
-from raftkv.commands.scripts.script_slot import ScriptSlot, unlike_refusal, without_redirect
+from raftkv.commands.scripts.script_slot import ScriptSlot, unlike_refusal, without_redirect, without_retry
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.unlocked_reads import UNLOCKED_GROUPS, UnlockedReads
 from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError, ScriptEndError
@@ -149,6 +149,7 @@ class ScriptRuntime:
         keys. ``flags`` are the program's declared flags, such as ``allow-oom``, and ``reads`` makes it read-only.
         """
         database, full = ctx.db_index, ctx.out_of_memory
+        is_retried = (ctx.sender_retries or ctx.via_proxy) and not self._is_hook
         if program.digest == ACQUIRE_WITH_TOKEN:
             check_fencing_counter(ctx.keyspace, argv[3 : 3 + count])
         if full and flags is not None:
@@ -197,6 +198,8 @@ class ScriptRuntime:
                 return CommandError(str(slot), code="WRONGSHARD")
             if isinstance(reply, CommandError):
                 reply = unlike_refusal(reply, ctx.version)
+                if is_retried and not (reads and self._error_counts[reply.code]):  # a read may wait for an index
+                    reply = without_retry(reply, ctx.version)
             if is_sharded and self._slot.left:
                 reply = self._slot.final_reply(reply, ctx.version)
             if isinstance(reply, CommandError) and (is_sharded or ctx.keyspace.databases[database].eventual):

@@ -28,7 +28,7 @@ from raftkv.commands.slots import (
 )
 from raftkv.commands.sorting import reads_other_slots
 from raftkv.commands.unlocked_reads import UnlockedReads
-from raftkv.errors import NEEDS_OTHER_SLOTS, CommandError, LimitError, RefusedError, ScriptEndError
+from raftkv.errors import NEEDS_OTHER_SLOTS, RESENT, CommandError, LimitError, RefusedError, ScriptEndError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.slots import PlacedPrefixes
@@ -185,6 +185,13 @@ def unlike_refusal(error: CommandError, _version: int) -> CommandError:
         return error
     code, _, message = line[1:-2].decode(errors="replace").partition(" ")
     return CommandError(f"{message}.", code=code)
+
+
+@versioned
+def without_retry(error: CommandError, _version: int) -> CommandError:
+    """Return a script's error, but as an ordinary one if its sender would take it for the node's and run the script again."""
+    line = encode(error, 2)[1:-2].decode(errors="replace")
+    return CommandError(line) if line.partition(" ")[0] in RESENT and not isinstance(error, RefusedError) else error
 
 
 def without_redirect(error: CommandError) -> CommandError:

@@ -11,7 +11,7 @@ def _own_reply(_slot: object, reply: Reply, _version: int) -> Reply:
     return reply
 
 
-@replaces(script_slot.unlike_refusal)
+@replaces(script_slot.unlike_refusal, script_slot.without_retry)
 def _own_error(error: CommandError, _version: int) -> CommandError:
     return error
 

@@ -11,9 +11,8 @@ from typing import Final, TypeAlias
 from raftkv.access.permissions import Rights
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
-from raftkv.errors import NO_DATABASE, CommandError, RaftKVError
+from raftkv.errors import NO_DATABASE, RESENT, CommandError, RaftKVError
 from raftkv.fast import ClientSocket
-from raftkv.routing.delivery import RESENT
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 from raftkv.server.client_state.memory import Recipient
 from raftkv.server.client_state.resolved import ResolvedCommand

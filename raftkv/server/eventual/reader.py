@@ -75,7 +75,8 @@ class EventualReader:
             return results if request.group is not None else [self._runner.deferred_row(request, results[0])], misses
         if request.raw is None:
             request.raw = encode_commands(request.commands)
-        context = self._context_of(request.database)
+        context, sender = self._context_of(request.database), request.sender
+        context.sender_retries = sender is not None and (sender.assumes_unsharded or sender.strict_scripts)
         read = partial(self._runner.run_rows, context, request, done, writes=False)
         return self._long_reads.run(context, request, request.raw, outcome, read, may_fork=not request.is_shared)
 

@@ -514,7 +514,7 @@ class EventualDatabases:
             watchdog=self._machine.local_watchdog,
         )
 
-    def _execute(self, database: int, run: Callable[[Context], _Result]) -> _Result:
+    def _execute(self, database: int, run: Callable[[Context], _Result], *, in_session: bool = False) -> _Result:
         """Run commands by calling ``run``, and record their changes for the local log and for replication.
 
         Raises RaftKVError if the commands must get that error instead of their replies, for example because a change
@@ -523,7 +523,9 @@ class EventualDatabases:
         failed = self.store.failed_captures
         try:
             try:
-                result = run(self._context(database, writes=True))
+                context = self._context(database, writes=True)
+                context.sender_retries = in_session
+                result = run(context)
             finally:
                 self.runner.finish(database)
         except RaftKVError:
@@ -594,11 +596,11 @@ class EventualDatabases:
         if group.kind not in (PLAIN, TXN) or group.watches:
             raise CommandError("WATCH needs consensus, and this database is eventual; use a linearizable database")
         if group.kind == PLAIN and group.numbers:
-            return self._execute(group.database, partial(self._run_pipeline, group, room))
+            return self._execute(group.database, partial(self._run_pipeline, group, room), in_session=True)
         commands = commands_in(group)
         if group.kind == PLAIN:
             run = partial(self.runner.growth.run_atomically, commands=commands, run=self.runner.run)
-            reply: Reply = self._execute(group.database, run)[0]
+            reply: Reply = self._execute(group.database, run, in_session=group.run is not None)[0]
         else:
             reply = self.runner.transaction_refusal(commands) or self._execute(
                 group.database, partial(self.runner.run_transaction, commands=commands)

@@ -266,6 +266,7 @@ class Reader:
                 request.fail(refusal)
                 continue
             context.db_index, context.user = request.database, "" if client is None else client.user
+            context.sender_retries = client is not None and client.assumes_unsharded
             context.opened_cursors, count, run_slice = (), request.count, None
             if pacer is not None and (own := pacer.divisible(request)) is not None:
                 request, run_slice = own, partial(pacer.run_slice, context, own)
@@ -413,9 +414,10 @@ class Reader:
             return machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
 
         while (row := len(replies) + len(pages)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
-            context.user, context.opened_cursors = batch.socket_states[row].owner.client.user, ()
+            client = batch.socket_states[row].owner.client
+            context.user, context.sender_retries, context.opened_cursors = client.user, client.assumes_unsharded, ()
             raw, count = batch.rows[row], batch.sizes[row]
-            if is_paced and (count > 1 or batch.socket_states[row].owner.client.is_relayed):
+            if is_paced and (count > 1 or client.is_relayed):
                 break
             try:
                 result = run() if long_reads is None else long_reads.run(context, batch, raw, FIRST_RUN, run)
