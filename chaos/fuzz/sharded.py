@@ -266,6 +266,7 @@ def _keyed_commands(step: Step) -> Iterator[tuple[int, Argv]]:
             if (
                 command is not None
                 and command.group != "scripting"
+                and command.name != "BRANCH.RESTORE"  # depends on all keys that its shard has of the branch
                 and len({*map(key_slot, command.keys_of(argv))}) == 1
             ):
                 yield group.database, argv

@@ -175,7 +175,8 @@ def _split_condition(ctx: Context, argv: Argv) -> Argv:
     version=V11,
     syntax="key ttl serialized-value [REPLACE] [ABSTTL]",
     complexity="As RESTORE",
-    summary="RESTORE, unless another command has written to the selected branch. ONLYRESTORED is the same condition.",
+    summary="RESTORE, unless another command has written to the selected branch on this key's shard. ONLYRESTORED is the "
+    "same condition for all shards.",
     alias_of="RESTORE",
     key_flags="OW update",
     events=emits_or_deletes(b"restore", GENERIC),
