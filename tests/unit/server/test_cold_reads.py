@@ -31,7 +31,7 @@ def value_of(key):
 
 
 class Client:
-    user, deselected = "default", ""
+    user, deselected, assumes_unsharded = "default", "", False
 
 
 class Request(RecordingRequest):
@@ -272,7 +272,7 @@ def test_a_tracking_client_gets_no_reply_that_is_older_than_an_invalidation(worl
     monkeypatch.setattr(cold_reads, "SLICE_BYTES", BYTES)
     monkeypatch.setattr(fetcher, "BATCH_RECORDS_MIN", 1)  # so that the two values arrive one after the other
     request = Pipeline("GET hot", "GET a", "GET b")
-    request.client = SimpleNamespace(tracking=object(), user="default", deselected="")
+    request.client = SimpleNamespace(tracking=object(), user="default", deselected="", assumes_unsharded=False)
     world.read(request)
     world.finish_job()
     world.write([b"SET", b"hot", b"2"])  # with BCAST, its invalidation is sent at once

@@ -51,7 +51,7 @@ class Connection:
         self.socket_state = ClientSocket()
         self.socket_state.owner = self
         self.database = database
-        self.client = SimpleNamespace(user="default", tracking=None, deselected="")
+        self.client = SimpleNamespace(user="default", tracking=None, deselected="", assumes_unsharded=False)
         self.got = []
         self.errors = []
 
