@@ -134,6 +134,18 @@ def claim_of_part(keyspace: Keyspace, part: Part, version: int = LATEST) -> Clai
     return claim_of(keyspace, part.database, part.commands, version, keys, writes=part.writes)
 
 
+@versioned
+def _named_slots(context: Context, part: Part) -> frozenset[int]:
+    """Return the slots of the keys that a part names beside its commands for whole databases."""
+    keyspace, version = context.keyspace, context.version
+    keyed = [
+        argv
+        for argv in part.commands
+        if argv != orders.LOCK_ALL and claim_of(keyspace, part.database, (argv,), version) is not EVERYTHING
+    ]
+    return claim_of_part(keyspace, msgspec.structs.replace(part, commands=keyed), version).slots
+
+
 class TransactionState:
     """Implements :class:`raftkv.machine.components.Component`. An order's result is an encoded :class:`Outcome`."""
 
@@ -448,16 +460,16 @@ class TransactionState:
                 )
         admission.check_databases(keyspace, part, has_keys=bool(claim.slots))
         own = claim_of_part(keyspace, part, context.version) if claim.is_everything else claim
-        if not (is_keyless := own is EVERYTHING):
-            if (unserved := self._unserved(context, own.slots)) is not None:
-                return unserved
-        elif keyspace.rebalancing:
-            raise CommandError(
-                "a command for whole databases cannot run while slots are moving; wait for the rebalance to end",
-                code="TRYAGAIN",
-            )
-        elif order.revision != host.shards.directory.revision:  # the coordinator may have left out a shard
-            return Outcome("locked")
+        if is_whole := own is EVERYTHING:
+            if keyspace.rebalancing:
+                raise CommandError(
+                    "a command for whole databases cannot run while slots are moving; wait for the rebalance to end",
+                    code="TRYAGAIN",
+                )
+            if order.revision != host.shards.directory.revision:  # the coordinator may have left out a shard
+                return Outcome("locked")
+        if (unserved := self._unserved(context, _named_slots(context, part) if is_whole else own.slots)) is not None:
+            return unserved
         if self.locks.refuses(keyspace, claim, order.id):
             return Outcome("locked")
         if (ran := _hooks_ran(part)) is not None and ran[1] != hooks_checksum(keyspace):  # a change is on its way
@@ -469,7 +481,7 @@ class TransactionState:
         host.runner.growth.admit(context, part.commands)
         now_ms, keyspace.now_ms, context.db_index = keyspace.now_ms, time_ms, part.database
         try:
-            if is_keyless:
+            if is_whole:
                 admission.check_whole_databases(context, part)
             refusal = admit_transaction(host, context, part.commands, part.watches, part.all_or_nothing)
         finally:

@@ -16,6 +16,7 @@ from raftkv.machine.shards import orders
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, transaction_group
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.slots import SLOTS, key_slot
+from raftkv.versions import LATEST, V10
 from tests.unit.machine.test_shard_transactions import Participant, attempt, words
 
 INDEX = "FT.CREATE names SCHEMA name TAG"
@@ -65,6 +66,25 @@ def test_keys_in_every_slot_are_not_taken_for_a_whole_database(shard):
     shard.apply(orders.order_group(orders.Freeze(0, 0, 1)))
     outcome = shard.order(Prepare(attempt(1), 0, Part(0, [[b"DEL", *by_slot.values()]]), 2, 1, 1000, revision=1))
     assert outcome.state == "locked"
+
+
+@pytest.mark.parametrize("whole", ["FLUSHDB", "SWAPDB 1 2", "FT.DROP names", "(LOCKALL)"])
+@pytest.mark.parametrize("step", ["prepare", "decide"])
+def test_a_command_for_whole_databases_takes_no_key_of_another_shard_along(shard, step, whole):
+    """A coordinator can have the current directory before it has learned of the last move."""
+
+    def send(number, key):
+        return getattr(shard, step)(number, f"SET {key} 1", whole, **({"revision": 1} if step == "decide" else {}))
+
+    shard.version, slot = LATEST, key_slot(b"a")
+    move = shard.apply(orders.order_group(orders.Freeze(slot, slot, 1)))
+    shard.apply(orders.order_group(orders.Give(move, 1)), orders.order_group(orders.Done(move)))
+    outcome = send(1, "a")
+    assert (outcome.state, outcome.slot, outcome.shard) == ("moved", slot, 1)
+    assert send(2, "b").state in {"prepared", "committed"}
+    shard.order(Commit(attempt(2)))
+    shard.version = V10  # which must replay as it was applied
+    assert send(3, "a").state in {"prepared", "committed"}
 
 
 def test_a_disk_alarm_refuses_a_script_at_prepare_but_no_commit(shard):

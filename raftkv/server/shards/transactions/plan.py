@@ -181,7 +181,7 @@ class TransactionPlan:
                 check_may_precede(call)
         declared = (ref for call in self._at(self._computed) for ref, _ in used_keys(call, self._machine.keyspace))
         needs = {key_ref: Need(*key_ref, findings.detail) for key_ref in declared} | findings.needs
-        if findings.reads_all_keys:  # this round does not check who owns a key, so it reads none
+        if findings.reads_all_keys:  # this round only locks all slots
             self._shards, needs = sorted(self._all_shards), {}
         written = () if self.only_reads else {key for _, key in needs}
         self._plan_first_round(self._at(calls.keys() - self._computed), needs, written)
