@@ -26,9 +26,10 @@ from raftkv.fast import MemoryAccounting, split_replies
 from raftkv.machine.batch import FENCE, ORDER, PLAIN, TXN, WATCH, Group, commands_in
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.events import KeyspaceNotifier
-from raftkv.machine.machine import StateMachine
+from raftkv.machine.machine import StateMachine, reply_bytes
 from raftkv.machine.nested_groups import nest
 from raftkv.machine.origins import Skipped
+from raftkv.machine.results import SMALL_RESULT_BYTES
 from raftkv.machine.stepper import ABORTED, HOOK_ABORTED, QUARANTINED, SCRIPT_ABORTED
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.store.pieces import LARGE_BYTES
@@ -145,9 +146,9 @@ class Replicas:
       memory and serves reads between entries.
     * ``observed`` runs every command through its Python function, with keyspace notifications and MONITOR on. It
       applies half of the entries one command at a time, as a node does to find out which command of an entry fails.
-    * ``follower`` discards the replies to pipelines. Before each entry that the fuzz case marks with a fault, its state
-      is replaced with another replica's snapshot, either as after a restart or in place. It gets most transactions
-      as RAFT.GROUP.
+    * ``follower`` discards large results and the replies to pipelines. Before each entry that the fuzz case marks with a
+      fault, its state is replaced with another replica's snapshot, either as after a restart or in place. It gets most
+      transactions as RAFT.GROUP.
     * ``tiered`` works like the leader, but from cluster version 8 on all its values are spilled after every entry and
       read. It is replaced like the follower, and has keyspace notifications on for a third of the entries.
 
@@ -192,8 +193,10 @@ class Replicas:
         nested = (
             step._replace(groups=[_nested(group, shard) for group in step.groups]) if self._may_nest(step) else step
         )
-        for (group, result), reply in zip(_apply(self.follower, nested, nested.entry()), expected, strict=True):
-            if not _is_pipeline(group):
+        followed = _apply(self.follower, nested, nested.entry())
+        for (group, result), (_, whole), reply in zip(followed, results, expected, strict=True):
+            is_dropped = result is None and reply_bytes(group, whole) > SMALL_RESULT_BYTES
+            if not (_is_pipeline(group) or is_dropped):
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
         self._tier.forget_reads(expected=_prefetched(self.tiered, entry))
         self.tiered.tier_turn_bytes = 0 if index % 4 == 1 else 1 << 30  # spilling at once hides what was not prefetched
