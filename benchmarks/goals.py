@@ -140,7 +140,7 @@ TRANSACTION_GOALS: Final = tuple(
     Goal(title, f"transactions/{figure}", (), wanted, at_most=True)
     for title, figure, wanted in (
         ("coordinator killed: locks released, seconds", "coordinator killed, longest lock s", 3.0),
-        ("shard down: other keys blocked, not in doubt", "shard down, blocked keys that are not listed", 0.0),
+        ("shard down: other slots blocked, not in doubt", "shard down, other slots blocked", 0.0),
     )
 )
 

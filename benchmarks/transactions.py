@@ -74,29 +74,32 @@ def _recovered(system: Shards) -> int:
     return int(found[1])
 
 
-def lock_time(loads: Loads, shard: int) -> float:
-    """Kill a shard's leader while it coordinates, and return the seconds until all of its keys have been written again."""
+def lock_time(loads: Loads, shard: int) -> tuple[float, bool]:
+    """Kill a shard's leader while its clients write. Return the seconds until all of their keys have been written again,
+    and whether it has left locks.
+    """
     system, cluster = loads.system, loads.system.cluster
     words = [word for pair in loads.pairs for key in pair for word in (key, VALUE)]
-    for _ in range(TRIES):
-        victim, survivor = cluster[shard].leader(), cluster.proxy_ports[0][cluster[0].follower()]
-        before = 0 if shard == PARTICIPANT else _recovered(system)
-        with loads.in_background(cluster.proxy_ports[shard][victim]):
-            time.sleep(LOAD_S)
-            began = time.monotonic()
-            cluster[shard].kill(victim)
-            send_command(survivor, "MSET", *words)
-            seconds = time.monotonic() - began
-        has_left_locks = _recovered(system) > before
-        cluster.heal()
-        if has_left_locks:
-            return seconds
-    raise BenchError(f"none of {TRIES} killed coordinators has left a lock")
+    victim, survivor = cluster[shard].leader(), cluster.proxy_ports[0][cluster[0].follower()]
+    before = 0 if shard == PARTICIPANT else _recovered(system)
+    with loads.in_background(cluster.proxy_ports[shard][victim]):
+        time.sleep(LOAD_S)
+        began = time.monotonic()
+        cluster[shard].kill(victim)
+        send_command(survivor, "MSET", *words)
+        seconds = time.monotonic() - began
+    has_left_locks = _recovered(system) > before
+    cluster.heal()
+    return seconds, has_left_locks
 
 
 def kill_coordinators(run: Run, loads: Loads) -> None:
-    """The coordinator is in turn the leader of an uninvolved shard, of the participant and of the decider."""
-    seconds = [lock_time(loads, number % SHARDS) for number in range(max(run.extent.kills, SHARDS))]
+    """The victim is in turn the leader of an uninvolved shard, of the participant and of the decider. Only the kills
+    that leave locks count: a node that has delegated its transactions to the decider holds none.
+    """
+    kills = [lock_time(loads, number % SHARDS) for number in range(max(run.extent.kills, TRIES) * SHARDS)]
+    if not (seconds := [took for took, has_left_locks in kills if has_left_locks]):
+        raise BenchError(f"none of {len(kills)} killed coordinators has left a lock")
     _record(run, {"coordinator killed, lock s": seconds, "coordinator killed, longest lock s": [max(seconds)]})
 
 
@@ -110,7 +113,10 @@ def _is_served(port: int, key: str) -> bool:
 
 
 def lose_quorum(run: Run, loads: Loads) -> None:
-    """Kill a majority of the decider under load, and write to each of the participant's keys that is not in doubt."""
+    """Kill a majority of the decider under load, and write to each of the participant's keys.
+
+    A group of transactions locks whole slots, of which the status gives only the number.
+    """
     system, cluster = loads.system, loads.system.cluster
     keys = [key for key, _ in loads.pairs]
     for _ in range(TRIES):
@@ -119,11 +125,12 @@ def lose_quorum(run: Run, loads: Loads) -> None:
             time.sleep(LOAD_S)
             cluster[DECIDER].kill(cluster[DECIDER].leader(), cluster[DECIDER].follower())
             time.sleep(DOUBT_S)
-            listed = {key for item in cluster.status()["shards"][PARTICIPANT]["in_doubt"] for key in item["keys"]}
-            blocked = sum(not _is_served(port, key) for key in keys if key not in listed)
+            listed = sum(item["slots"] for item in cluster.status()["shards"][PARTICIPANT]["in_doubt"])
+            blocked = [key for key in keys if not _is_served(port, key)]
         cluster.heal()
         if listed or blocked:
-            figures = {"keys in doubt": len(listed), "blocked keys that are not listed": blocked}
+            unlisted = max(len({*map(slot_of, blocked)}) - listed, 0)
+            figures = {"keys blocked": len(blocked), "slots in doubt": listed, "other slots blocked": unlisted}
             _record(run, {f"shard down, {name}": [value] for name, value in figures.items()})
             return
     raise BenchError(f"none of {TRIES} outages has left a transaction in doubt")
