@@ -138,7 +138,7 @@ class PeerSubscriptions:
 
     def note_dropped(self, peer: str, kind: SubscriptionType, channel: bytes) -> None:
         """Have a peer disconnect the subscribers who should have received a message, if need be once its link is back."""
-        if peer not in self._linked and peer in self._boot_ids:
+        if peer not in self._linked:
             self._note_unconfirmed(peer, kind, channel)
         if (names := self._names.get(peer)) is None or not names.matching(kind, channel):
             return

@@ -60,9 +60,10 @@ class ShardLinks(Component):
 
     def note_dropped(self, shard: int, channel: bytes) -> None:
         """Have the nodes of a shard disconnect the subscribers who should have received a message."""
-        for peer in (*self._run_ids, *self._failed):
-            if peer.startswith(f"{shard}/"):
-                self._counts.note_dropped(peer, CHANNEL, channel)
+        for target in self._shards.targets(shard):
+            self._counts.note_dropped(peer := f"{shard}/{target.node_id}", CHANNEL, channel)
+            if not (peer in self._run_ids or peer in self._failed or peer in self._outboxes):
+                self._call(peer, [])  # or the notice would wait for the node's next subscriber, and disconnect that one
 
     def can_send(self, peer: str, _mark: bytes) -> bool:
         return peer not in self._failed
