@@ -19,6 +19,7 @@ REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MAST
 IN_DOUBT: Final = frozenset({"UNKNOWN", "MISCONF"})
 """Error codes meaning that the command may have happened: the node lost leadership or stopped while handling it."""
 RESENT: Final = REFUSED | IN_DOUBT | {"SESSIONEXPIRED"}
+"""Error codes after which the Python client or the proxy may send a request again."""
 BAD_VALUES_MAX: Final = 100
 """The maximum number of keys reported at once as having values that cannot be digested or written to a snapshot."""
 BAD_KEY_BYTES_MAX: Final = 1024

@@ -510,14 +510,15 @@ class StateMachine:
             self._ordinal += 1
             if group.database >= len(databases):  # everything below relies on this check
                 results.append(MissingDatabaseError(group.database))
-            elif group.kind == FENCE:
+                continue
+            context.db_index, context.sender_retries = group.database, group.run is not None
+            if group.kind == FENCE:
                 fences[group.database] = find_branch(self.keyspace, group.database, group.numbers[0])
                 results.append(self.index)
             elif fences and group.database in fences and (group.kind in {PLAIN, TXN, WAITING} or is_idempotent(group)):
                 own = None if owners is None else [owners[at]]
                 results.append(self._run_fenced(context, group, fences[group.database], own, needs_replies))
             elif group.kind == PLAIN and group.run is None and runner.stepper is None:  # this case only saves calls
-                context.db_index = group.database
                 results.append(self._apply_plain(context, group, None if owners is None else owners[at], needs_replies))
                 runner.authors.current = NO_AUTHOR
             elif group.run is not None and not has_authors and (done := self._run_new_requests(found, at)):
@@ -610,7 +611,6 @@ class StateMachine:
             return self.origins.run(context, group, requests, needs_replies)
         if aborted is not None:
             return aborted
-        context.db_index, context.sender_retries = group.database, run is not None
         if kind == PLAIN and run is None:
             return self._apply_plain(context, group, requests, needs_replies)
         if run is not None and group.numbers:

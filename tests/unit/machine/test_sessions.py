@@ -13,6 +13,7 @@ from raftkv.machine.batch import OPEN, PLAIN, TICK, TXN, WATCH, Group, SessionRe
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import COLLECT_PER_ENTRY, REPLIES_MAX, SESSION_ID_BYTES, SessionError, Sessions
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.versions import LATEST
 
 TTL_MS = 1000
 
@@ -214,3 +215,12 @@ def test_new_requests_for_common_commands_need_no_python_handler(monkeypatch):
         assert node.run(3, b"INCR", b"n", acknowledged=1, at=7) == (b":2\r\n", b":2\r\n")
     session = node.machine.sessions.by_id[node.session]
     assert (first, session.used_ms, session.acknowledged, [*session.replies]) == ((b":1\r\n", b":1\r\n"), 7, 1, [2, 3])
+
+
+@pytest.mark.parametrize("on_step", [None, lambda _position: None], ids=["at-once", "stepwise"])
+def test_a_script_error_gets_its_prefix_only_in_a_session_whatever_ran_before_it(on_step):
+    node, script = Node(), encode_commands([[b"EVAL", b"return redis.error_reply('TRYAGAIN mine')", b"0"]])
+    groups = Group(PLAIN, 0, 1, script, run=SessionRequest(node.session, 1, 0)), Group(PLAIN, 0, 1, script)
+    entry = header(0, LATEST) + b"".join(map(encode_group, groups))
+    (in_session, _), (plain,) = node.machine.apply(node.index + 1, entry, (), on_step)
+    assert (in_session, encode(plain, 2)) == (b"-ERR TRYAGAIN mine\r\n", b"-TRYAGAIN mine\r\n")
