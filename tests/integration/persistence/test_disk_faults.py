@@ -4,6 +4,7 @@ lost.
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import time
@@ -123,7 +124,10 @@ def test_a_leader_whose_file_system_becomes_read_only_is_replaced(ext4, make_clu
     load = load_on(cluster)
     subprocess.run(["mount", "-o", "remount,abort", str(disk)], check=True)
     assert wait_for_exit(cluster, place) == EXIT_DISK
-    assert "[Errno 30] Read-only file system" in log_of(cluster, place)
+    # The kernel fails a sync that is under way with EIO, and any later call with EROFS.
+    assert re.search(
+        r"the disk failed.*\[Errno (30\] Read-only file system|5\] Input/output error)", log_of(cluster, place)
+    )
     load.wait_acknowledged(50)
     ext4()
     cluster.start(place)
