@@ -193,9 +193,11 @@ class Replicas:
         nested = (
             step._replace(groups=[_nested(group, shard) for group in step.groups]) if self._may_nest(step) else step
         )
+        has_budget = self.follower.keyspace.job_limits is not None
         followed = _apply(self.follower, nested, nested.entry())
+        has_budget |= self.follower.keyspace.job_limits is not None
         for (group, result), (_, whole), reply in zip(followed, results, expected, strict=True):
-            is_dropped = result is None and reply_bytes(group, whole) > SMALL_RESULT_BYTES
+            is_dropped = has_budget and result is None and reply_bytes(group, whole) > SMALL_RESULT_BYTES
             if not (_is_pipeline(group) or is_dropped):
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
         self._tier.forget_reads(expected=_prefetched(self.tiered, entry))
