@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from chaos.fuzz.cases import Step
 from chaos.fuzz.checks import CheckError
 from chaos.fuzz.contents import Contents, differences, stored_contents
+from raftkv.commands.slots import data_command, slot_keys
 from raftkv.machine import batch
 from raftkv.machine.batch import Group, commands_in
 from raftkv.machine.components import control_group
@@ -24,11 +25,15 @@ from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.transaction_orders import Once, Part, TransactionId, TransactionOrder
 from raftkv.machine.shards.transactions import Prepared
 from raftkv.serialization import encode_msgpack
-from raftkv.store.slots import key_slot
+from raftkv.store.slots import LOCKED, OWNED, key_slot
 from raftkv.versions import OPEN_ROUNDS
 
 _ORIGIN: Final = b"fuzzer"
 _DAMAGED_SHARE: Final = 0.05
+_PARTS_MAX: Final = 4
+"""The most parts that begin in one entry."""
+_COMMANDS_MAX: Final = 3
+"""The most commands that a part takes from one request."""
 _PROTOCOLS: Final[tuple[Literal[2, 3], ...]] = (2, 3)
 
 
@@ -51,16 +56,25 @@ def _orders(machine: StateMachine, step: Step, rng: Random) -> Iterator[Transact
             yield replace(prepared.order, at_ms=prepared.time_ms)
     if state.decisions and rng.random() < 0.7:
         yield orders.Confirm([(transaction, b"+OK\r\n") for transaction in state.decisions])
-    if requests and rng.random() < 0.5:
-        chosen = rng.sample(requests, min(len(requests), rng.randint(1, 2)))
-        commands = [argv for group in chosen for argv in commands_in(group)[:3]]
+    served = [item for item in requests if _is_served(machine, item)]
+    for number in range(rng.randint(0, _PARTS_MAX) if requests else 0):
+        candidates = served if served and rng.random() < 0.8 else requests  # a refused part locks nothing
+        chosen = rng.sample(candidates, min(len(candidates), rng.randint(1, 2)))
+        commands = [argv for group in chosen for argv in commands_in(group)[:_COMMANDS_MAX]]
         part = Part(chosen[0].database, commands, all_or_nothing=rng.random() < 0.2, watches=chosen[0].watches)
-        transaction = TransactionId(_ORIGIN, max(0, step.position - rng.choice((0, 0, 0, 2))), step.timestamp_ms)
+        sequence, finished_below = (max(0, step.position - age) * _PARTS_MAX for age in (rng.choice((0, 0, 0, 2)), 8))
+        transaction = TransactionId(_ORIGIN, sequence + number, step.timestamp_ms)
         revision, proto = machine.shards.directory.revision, rng.choice(_PROTOCOLS)
-        order = orders.Prepare(transaction, max(0, step.position - 8), part, proto, 1, 0, revision=revision)
+        order = orders.Prepare(transaction, finished_below, part, proto, 1, 0, revision=revision)
         if machine.cluster_version in OPEN_ROUNDS and rng.random() < 0.2:
             order = replace(order, round=orders.OPEN)
         yield order if rng.random() < 0.7 else _decision(order, requests, rng, is_prepared=False)
+
+
+def _is_served(machine: StateMachine, group: Group) -> bool:
+    states, commands = machine.keyspace.slot_states, commands_in(group)[:_COMMANDS_MAX]
+    slots = [key_slot(key) for argv in commands for key in slot_keys(data_command(argv), argv)]
+    return bool(states and slots and all(states[slot] in {OWNED, LOCKED} for slot in slots))
 
 
 def _decision(order: orders.Prepare, requests: list[Group], rng: Random, *, is_prepared: bool) -> orders.Decide:
