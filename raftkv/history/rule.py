@@ -239,11 +239,12 @@ class Rule:
     def record_changes(self, database: Database, recorder: Recorder) -> None:
         """Add a version for each key that the entry has changed."""
         changed, decided, self.changed, self.decided = self.changed, self.decided, {}, {}
-        if self.state == "overflow":
-            return
         keys_max = self.max_bytes // VERSION_BYTES
-        if len(changed) > keys_max and sum(database.stored(key) is not None for key in changed) > keys_max:
+        is_large = self.state != "overflow" and len(changed) > keys_max
+        if is_large and sum(database.stored(key) is not None for key in changed) > keys_max:
             self._overflow()  # now, because SWAPDB can bring in any number of keys
+        if self.state == "overflow":
+            self.passed = latest(self.passed, *(item for times in decided.values() for item in times if item))
             return
         for key in sorted(changed) if len(changed) <= CHUNK_SIZE else sorted_in_chunks(changed):
             version = recorder.capture(database, key, changed.pop(key))
@@ -321,7 +322,14 @@ class Rule:
 
     def _overflow(self) -> None:
         self.state, self._slots_left = "overflow", 0
+        self._pass_parts(self._log if self._spreads else ())
         self.release()
+
+    def _pass_parts(self, versions: Iterable[Version]) -> None:
+        """Keep the commit times of versions that are dropped, so that a later baseline does not show them early."""
+        for version in versions:
+            if type(version) is PartVersion:
+                self.passed = latest(self.passed, *version.commit_times)
 
     @property
     def past_bytes(self) -> int:
@@ -436,6 +444,7 @@ class Rule:
     def adopt(self, database: Database, oldest_index: int, oldest_ms: int, versions: Iterable[Version]) -> None:
         """Add another shard's :meth:`versions_in` and raise the horizon to its own, once the keys are in ``database``."""
         if self.state == "overflow":
+            self._pass_parts(versions)
             return
         horizon = max(self.oldest_index, oldest_index), max(self.oldest_ms, oldest_ms)
         arrived = []

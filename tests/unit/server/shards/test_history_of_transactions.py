@@ -175,3 +175,22 @@ def test_a_trimmed_write_with_a_later_time_does_not_show_early():
     trim(world[0])
     assert is_too_old(at(world, "TIME", time_ms - 1, a, b))
     assert at(world, "TIME", time_ms, a, b) == [b"early!", b"old!"]
+
+
+@pytest.mark.parametrize("steps", ["write overflow", "overflow write"])
+def test_a_part_that_an_overflowed_rule_has_dropped_does_not_show_before_its_decision(steps):
+    world, a, b = recording(3000)
+    other = f"{{{a}}}other"
+    for step in steps.split():
+        if step == "overflow":
+            History.keep(world[0].machine.keyspace, 0, b"", 3_600_000, 4096)
+            world[0].run(["MSET", *(word for number in range(100) for word in (f"{other}{number}", "x"))])
+        else:
+            run(world, ["MSET", a, "new", b, "new"])
+    decided = newest(world, b)[b"time"]
+    History.keep(world[0].machine.keyspace, 0, b"", 3_600_000, 1 << 20)
+    world[0].run(["SET", other, "ends the baseline"])
+    assert world[0].wall_ms() < decided
+    world.wait(4)
+    assert is_too_old(at(world, "TIME", decided - 1, a, b))
+    assert at(world, "TIME", decided, a, b) == NEW
