@@ -74,12 +74,13 @@ class PageMiss(BaseException):
 class Page:
     """A byte string that is on disk, or on its way there."""
 
-    __slots__ = ("__weakref__", "_decoded", "_store", "pager", "record")
+    __slots__ = ("__weakref__", "_decoded", "_store", "is_movable", "pager", "record")
 
     def __init__(self, pager: Pager, record: bytes) -> None:
         self.pager, self._store = pager, pager.store
         self.record: bytes | ColdValue = record
         """Its ``len`` is the page's size in either form."""
+        self.is_movable = len(record) <= self._store.record_bytes_max
         self._decoded: Any = None
         pager.add(self)
 
@@ -87,6 +88,7 @@ class Page:
         self.pager.count -= 1
         if type(self.record) is bytes:
             self.pager.resident_bytes -= len(self.record)
+            self.pager.unwritten_bytes -= len(self.record) * self.is_movable
         else:
             self.pager.stubs -= 1
 
@@ -122,6 +124,8 @@ class Pager:
         """The number of pages, and of those that are on disk."""
         self.resident_bytes = 0
         """The size of the others. They wait for :meth:`flush`, or hold an element that is too large to move."""
+        self.unwritten_bytes = 0
+        """The part of that which waits."""
         self.decoded: deque[ref[Page]] = deque()
         self.defers = False
         """Set while a read outside the log runs that gets :class:`PageMiss` instead of waiting for the disk."""
@@ -142,10 +146,6 @@ class Pager:
         return self.count * _OVERHEAD_BYTES + self.resident_bytes
 
     @property
-    def has_unwritten(self) -> bool:
-        return bool(self._unwritten)
-
-    @property
     def is_due(self) -> bool:
         """Whether a batch of pages waits for :meth:`flush`."""
         return self._added_bytes >= _WRITE_BYTES
@@ -154,10 +154,11 @@ class Pager:
         """Take a new page. A command that makes many waits for the disk here, and on a full one they stay in memory."""
         self.count += 1
         self.resident_bytes += (size := len(page.record))
+        self.unwritten_bytes += size * page.is_movable
         if self._added_bytes > _UNWRITTEN_BYTES_MAX:
             self.store.try_writing(self.flush)
             self._added_bytes = 0
-        if size <= self.store.record_bytes_max:
+        if page.is_movable:
             self._unwritten[next(self._numbers)] = page
             self._added_bytes += size
 
@@ -175,6 +176,7 @@ class Pager:
                 del self._unwritten[number]
             self.stubs += len(stubs)
             self.resident_bytes -= size
+            self.unwritten_bytes -= size
         self._added_bytes = 0
 
 

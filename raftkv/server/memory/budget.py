@@ -276,6 +276,7 @@ class MemoryBudget:
                 self.used += self.owed_bytes()
         if self.cold_store is not None and self.usages:
             self.used += self.cold_store.memory + self.engine_bytes
+            self.spillable_bytes += self.cold_store.pager.unwritten_bytes
         if self._has_untiered_peer:
             self._copied_page_bytes = sum([one.paged_bytes for one in self.usages.values() if one.database.is_copy])
         self.peak = max(self.peak, self.used)

@@ -146,7 +146,7 @@ class TierService:
             return
         budget.refresh(int(1000 * self._monotonic()))
         excess = self._excess()
-        if excess <= 0 or not (budget.spillable_bytes or (self.store is not None and self.store.pager.has_unwritten)):
+        if excess <= 0 or not budget.spillable_bytes:
             self._backlog, budget.is_disk_full = 0, False
         else:
             backlog = min(excess, self._backlog) if self._backlog is not None and budget.complete else excess

@@ -175,6 +175,19 @@ async def test_a_write_stall_pauses_apply_and_refuses_nothing():
 
 
 @on_a_loop
+async def test_pages_that_wait_for_a_stalled_disk_refuse_nothing():
+    node = TieredNode(version=V11)
+    assert push_backlog(node)
+    node.storage.engine.error = BlockingIOError()
+    node.lead(commands(*(f"LSET queue {at} edited" for at in range(0, 50_000, 500))))
+    assert node.tier.store.pager.resident_bytes > MIB
+    assert node.lead(commands("SET k v"))[0] == ["OK"]
+    node.storage.engine.error = None
+    await node.settle(lambda: not node.tier.store.pager.resident_bytes)
+    assert node.tier.store.pager.unwritten_bytes == 0
+
+
+@on_a_loop
 async def test_what_a_stall_has_left_is_spilled_before_apply_resumes():
     node = TieredNode()
     assert node.fill()
