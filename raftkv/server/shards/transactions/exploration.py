@@ -33,6 +33,8 @@ GROWTH: Final = 16
 GUESSED_STEPS_MAX: Final = 5_000_000
 STEPS_PER_CALL: Final = 2000
 """It also ends within a second of exceeding the sum of these."""
+BISECTED_CALLS_MIN: Final = 16
+"""After a refusal, a run goes on after its first guess only if it may make this many more calls."""
 STALLS_MAX: Final = 2
 WAITS_MAX: Final = 4
 """Once the commands on a large value have cost this many rounds, it is copied if it fits."""
@@ -63,6 +65,10 @@ class Findings:
     """The commands that the last run has guessed at, if they are to be tried once its keys are locked."""
     may_guess: bool = True
     """False once a shard has refused a round, because a wrong guess may have been the cause."""
+    guessed: range = range(0)
+    """The calls of the last run from its first guess on. Empty if it had to end at that guess."""
+    suspects: range = range(0)
+    """The calls among which one was refused. Later runs find it by bisection."""
     guesses_alike: bool = False
     """Whether a script has failed on a guess. A call with a new key then gets the last real reply to its command."""
     reads_all_keys: bool = False
@@ -77,13 +83,23 @@ class Findings:
     def note_refusal(self, error: RaftKVError) -> bool:
         """Note that a shard has refused an open round, and return whether another attempt can get further."""
         is_by_check = error.message.startswith(f"{DISCARDED}{RejectedError.code} ")
-        is_by_command = not self.may_guess and error.message.startswith(f"{DISCARDED}{CommandError.code} ")
+        guessed, self.guessed = self.guessed, range(0)
+        may_have_guessed = self.may_guess or bool(guessed)
+        is_by_command = not may_have_guessed and error.message.startswith(f"{DISCARDED}{CommandError.code} ")
         if (is_by_check or is_by_command) and self.detail is Detail.IF_SMALL:
             self.detail = Detail.IF_FITTING  # a script can catch a refusal only if the command runs on a copy
             self.needs = {key_ref: Need(*key_ref, self.detail) for key_ref in self.needs}
             return True
-        may_have_guessed, self.may_guess = self.may_guess, False
+        self.may_guess = False
+        self.suspects = range(max(guessed.start, self.suspects.start), guessed.stop) or guessed
         return may_have_guessed
+
+    def calls_to_guess(self, calls: int) -> int:
+        """Return how many more calls a run may make, if its first guess is at call number ``calls``."""
+        if self.may_guess:
+            return max(GUESSED_CALLS_MAX, GROWTH * calls)
+        ahead = (max(calls, self.suspects.start) + self.suspects.stop) // 2 - 1 - calls
+        return ahead if ahead >= BISECTED_CALLS_MIN else 0
 
 
 class Tried(NamedTuple):
@@ -168,7 +184,7 @@ class Run:
         self._remote = {key_ref: {key_ref} for key_ref in exploration.values if self._is_left_there(key_ref)}
         """The keys whose present value only their shard has, each with the keys whose copies would make it known."""
         self._written: set[KeyRef] = set()
-        self._calls = self._last_call = self.first_miss = self._reports = 0
+        self._calls = self._first_guess = self._last_call = self.first_miss = self._reports = 0
         self.guesses_alike = exploration.findings.guesses_alike and exploration.findings.may_guess
         self._real_replies: dict[bytes, Reply] = {}
         self._matched: dict[int, int] = {}
@@ -178,6 +194,13 @@ class Run:
     @property
     def has_guessed(self) -> bool:
         return self._last_call > 0
+
+    @property
+    def guessed(self) -> range:
+        """See :attr:`Findings.guessed`."""
+        if self._last_call == self._first_guess:
+            return range(0)
+        return range(self._first_guess, min(self._calls, self._last_call) + 1)
 
     def _is_left_there(self, key_ref: KeyRef) -> bool:
         value = self._exploration.values.get(key_ref)
@@ -224,8 +247,8 @@ class Run:
 
     def _guess(self) -> None:
         if not self._last_call:
-            allowed = max(GUESSED_CALLS_MAX, GROWTH * self._calls) if self._exploration.findings.may_guess else 0
-            self._last_call = self._calls + allowed
+            self._first_guess = self._calls
+            self._last_call = self._calls + self._exploration.findings.calls_to_guess(self._calls)
 
     def use(self, key_ref: KeyRef) -> None:
         """Note a key of the running command. One that has not been read is taken to be missing."""

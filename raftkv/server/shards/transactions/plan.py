@@ -326,7 +326,7 @@ class TransactionPlan:
         # New keys advance the time, which outdates the trials of the same round.
         if not self.shipments and (self.must_restart or (run.wanted and run.is_long)):
             exploration.findings.untried, self.parts = self.parts, {}
-        self._is_stuck = exploration.is_stuck(run)
+        self._is_stuck, exploration.findings.guessed = exploration.is_stuck(run), run.guessed
         self._ask_for(run.wanted, () if self.only_reads else {key for _, key in run.wanted}, exploration.needs)
 
     def layout(self) -> bytes:

@@ -1,11 +1,13 @@
 """Scripts use any key, of any size, through the real coordinator. The shards run in memory, on a virtual clock."""
 
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
+from raftkv.commands.registry import TABLE
 from raftkv.commands.scripts.script_slot import ScriptSlot
-from raftkv.errors import NEEDS_OTHER_SLOTS
+from raftkv.errors import NEEDS_OTHER_SLOTS, LimitError
 from raftkv.server.shards.transactions import evaluation, exploration
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
@@ -183,6 +185,21 @@ def test_a_loop_that_pops_from_a_backlog_takes_few_rounds(world, pop):
     assert run(world, ["EVAL", text, 2, source, target]) == 1
     assert entries(world) - before < 60
     assert (direct(world, "GET", "499"), direct(world, "GET", "500")) == (b"1", None)
+
+
+@pytest.mark.parametrize("refused", [0, 20, 450, 599])
+def test_a_command_that_a_shard_refuses_is_found_in_few_rounds(monkeypatch, refused):
+    def lrem(ctx, argv):
+        if ctx.keyspace.slot_states is not None and int(argv[3]) == refused:  # not in the coordinator's guess
+            raise LimitError("not this one")
+        return 0
+
+    monkeypatch.setitem(TABLE, b"LREM", replace(TABLE[b"LREM"], function=lrem))
+    (world := World(shards=2)).wait(2)
+    direct(world, "RPUSH", key := key_on(world, 0), *BACKLOG, bytes(2 * VALUE_BYTES_MAX))
+    before, text = entries(world), "for at = 0, 599 do redis.call('LREM', KEYS[1], 1, at) end"
+    assert "not this one" in run(world, ["EVAL", text, 2, key, key_on(world, 1)]).message
+    assert entries(world) - before < 100
 
 
 def test_a_guess_that_loops_or_fails_does_not_count(world):
