@@ -195,17 +195,22 @@ def test_a_backup_does_not_need_a_removed_shard_that_still_has_sessions(make_sha
 
 
 @pytest.mark.soak
-def test_a_cluster_that_is_restored_with_one_shard_is_still_sharded_for_an_import(make_sharded, tmp_path):
+def test_a_cluster_that_is_restored_with_one_shard_becomes_unsharded(make_sharded, tmp_path):
     old, new = make_sharded(1, spares=1), ShardedCluster(tmp_path / "new", ports=free_ports)
     assert not is_sharded(Endpoint("127.0.0.1", old[0].ports[0]))
     old.add(1)
-    old.remove(1)
-    run("backup", "-p", old[0].ports[0], "-o", tmp_path / "backup")
+    with RaftKV(old.addresses) as db:
+        db.mset(dict.fromkeys(KEYS, "kept"))  # the cluster stays sharded while this can be retried
+        old.remove(1)
+        assert is_sharded(Endpoint("127.0.0.1", old[0].ports[0]))
+        run("backup", "-p", old[0].ports[0], "-o", tmp_path / "backup")
     new.prepare()
     restore(tmp_path / "backup", new)
     try:
         new.heal()
-        assert is_sharded(Endpoint("127.0.0.1", new[0].ports[0]))
+        wait_until(lambda: not is_sharded(Endpoint("127.0.0.1", new[0].ports[0])), "the cluster is unsharded")
+        with new.connect(0) as connection:
+            assert connection.request("MGET", *KEYS) == [b"kept"] * len(KEYS)
     finally:
         new.close()
 
