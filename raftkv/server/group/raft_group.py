@@ -320,7 +320,6 @@ class RaftGroup(Component):
             return self._replay.caught_up or machine.stamp_ms >= started_ms
 
         peers = PeerSubscriptions(raft, lambda: raft.links.info, loop.call_later)
-        peers.boot_of = raft.replica.autopilot.boot_of
         self.pubsub = PubSub(peers, is_live, lambda: machine.index)
         self._notifications = Notifications(machine, self.pubsub)
         self.analytics = AnalyticsCollector(raft, process.account.sampler)

@@ -100,13 +100,9 @@ class PeerSubscriptions:
         """The subscriptions of each peer that it has yet to end."""
         self._linked: set[str] = set()
         """The peers whose full state has arrived since their link last failed."""
-        self._boot_ids: dict[str, str] = {}
-        """The process of each peer that last sent its full state."""
         self._unconfirmed: defaultdict[str, Unconfirmed] = defaultdict(Unconfirmed)
         self._to_confirm: set[str] = set()
         """The peers for which a call of :meth:`_confirm` is scheduled."""
-        self.boot_of: Callable[[str], str] = lambda _peer: ""
-        """Returns what identifies a connected peer's process."""
         self.disconnect: Callable[[SubscriptionType, bytes], None] = lambda *_: None
         """Disconnects this node's subscribers of a channel or pattern."""
         self._acks = Acks[str](call_later)
@@ -148,6 +144,12 @@ class PeerSubscriptions:
             missed.add((kind, channel))
         if kind == CHANNEL:
             missed.update((PATTERN, pattern) for pattern, _ in names.patterns_of(channel))
+
+    def ask_again(self, peer: str) -> None:
+        """Ask for the subscriptions of a peer whose link may have failed unnoticed, and keep its losses until they arrive."""
+        if peer in self._linked:
+            self._linked.remove(peer)
+            self._send(peer, SubscriptionUpdate([], wants_full_state=True))
 
     def _missed_by(self, peer: str) -> set[tuple[int, bytes]]:
         if peer not in self._missed:
@@ -265,13 +267,13 @@ class PeerSubscriptions:
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True))
 
     def _on_full_state(self, peer: str) -> None:
-        """Report the losses of a failed link, now that the peer's subscriptions are known."""
-        boot_id = self.boot_of(peer)
-        has_restarted, self._boot_ids[peer] = self._boot_ids.get(peer, boot_id) != boot_id, boot_id
+        """Report the losses of a failed link, now that the peer's subscriptions are known. A restart excuses none, because
+        the new process may have had subscribers for long.
+        """
         if peer in self._linked:
             return
         self._linked.add(peer)
-        if (lost := self._unconfirmed.pop(peer, None)) is None or has_restarted:  # its subscribers are new
+        if (lost := self._unconfirmed.pop(peer, None)) is None:
             return
         for kind, channel in lost.channels:
             self.note_dropped(peer, kind, channel)

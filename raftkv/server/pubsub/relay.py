@@ -20,6 +20,7 @@ from raftkv.server.client_state import CHANNEL
 from raftkv.server.pubsub.acks import Acks
 from raftkv.server.pubsub.service import PubSub
 from raftkv.server.pubsub.shard_links import ShardLinks
+from raftkv.server.pubsub.unconfirmed import Unconfirmed
 from raftkv.server.shards import Method, ShardService
 from raftkv.server.telemetry import Logger
 
@@ -60,6 +61,8 @@ class ShardRelay:
         self._outboxes: dict[int, _Outbox] = {}
         self._early = _Outbox()
         """The messages that were published before the replay of the log had shown whether there are other shards."""
+        self._early_losses = Unconfirmed()
+        """The channels of those that did not fit."""
         self._acks = Acks[int](pubsub.peers.call_later)
         self._due_peers: set[str] = set()
         self._due_shards: set[int] = set()
@@ -102,12 +105,15 @@ class ShardRelay:
         if early.size < QUEUED_BYTES_MAX:
             early.messages.append((channel, message))
             early.size += _OVERHEAD_BYTES + len(channel) + len(message)
+        elif not (self._early_losses.overflow or (CHANNEL, channel) in self._early_losses.channels):
+            self._early_losses.add(CHANNEL, channel, 1)
+            early.messages.append((channel, b""))  # it will not fit into a shard's queue either, which reports the loss
 
     def _relay_early(self) -> None:
         if not self._pubsub.is_live():
             self._pubsub.peers.call_later(_REPLAY_CHECK_S, self._relay_early)
             return
-        early, self._early = self._early, _Outbox()
+        early, self._early, self._early_losses = self._early, _Outbox(), Unconfirmed()
         for channel, message in early.messages:
             self.relay(channel, message, False)
 

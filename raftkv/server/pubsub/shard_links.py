@@ -46,7 +46,6 @@ class ShardLinks(Component):
         self._outboxes: dict[str, list[bytes]] = {}
         """The messages that wait for the call in flight to each node."""
         self._counts = PeerSubscriptions(self, self._targets, pubsub.peers.call_later)
-        self._counts.boot_of = lambda peer: self._run_ids.get(peer, "")
         pubsub.count_other_shards(self._counts)
         shards.register(SUBSCRIPTIONS, self._receive)
 
@@ -61,7 +60,8 @@ class ShardLinks(Component):
     def note_dropped(self, shard: int, channel: bytes) -> None:
         """Have the nodes of a shard disconnect the subscribers who should have received a message."""
         for target in self._shards.targets(shard):
-            self._counts.note_dropped(peer := f"{shard}/{target.node_id}", CHANNEL, channel)
+            self._counts.ask_again(peer := f"{shard}/{target.node_id}")
+            self._counts.note_dropped(peer, CHANNEL, channel)
             if not (peer in self._run_ids or peer in self._failed or peer in self._outboxes):
                 self._call(peer, [])  # or the notice would wait for the node's next subscriber, and disconnect that one
 

@@ -33,10 +33,15 @@ def test_a_message_published_before_the_log_is_replayed_reaches_other_shards(mak
     restarted.kill(0, 1)
     restarted.start(0)  # alone, it cannot apply the entry that made it a shard
     restarted.wait_until(lambda: restarted.status(0), "the node answers")
-    with cluster.connect(0) as subscriber, restarted.connect(0) as publisher:
+    with cluster.connect(0) as subscriber, cluster.connect(0) as unlucky, restarted.connect(0) as publisher:
         subscriber.request("SUBSCRIBE", "c")
+        unlucky.request("SUBSCRIBE", "dropped")
         restarted.wait_until(lambda: isinstance(publisher.call("PUBLISH", "c", "early"), int), "the node has loaded")
+        for channel in (*["noise"] * 8, "dropped"):
+            publisher.request("PUBLISH", channel, bytes(1 << 20))
         restarted.heal()
+        with pytest.raises(ConnectionError):
+            unlucky.read()
         publisher.request("PUBLISH", "c", "late")
         assert subscriber.read()[-1] == b"early"
         assert subscriber.read()[-1] == b"late"

@@ -69,9 +69,8 @@ class Net:
 class Node:
     def __init__(self, net, name, names):
         self.net, self.name, self.clients = net, name, count(1)
-        self.applied, self.boot_id = 0, "first"
+        self.applied = 0
         others = PeerSubscriptions(self, lambda: [item for item in names if item != name], net.later)
-        others.boot_of = lambda peer: net.nodes[peer].boot_id
         self.pubsub = PubSub(others, applied=lambda: self.applied)
 
     def apply(self, *messages):
@@ -479,16 +478,6 @@ def test_a_loss_is_reported_once_and_also_to_a_subscriber_that_the_publisher_did
     flap(net)
     net.settle(ACK_TIMEOUT_S)
     assert (early.is_closed, late.is_closed) == (True, False)
-
-
-def test_the_subscribers_of_a_restarted_node_did_not_miss_earlier_messages(linked):
-    net, publisher, closed = linked
-    net.set_link("a", "b", False)
-    publisher.publish(CHANNEL, b"c", b"for the earlier process")
-    net.nodes["b"].boot_id = "second"
-    net.set_link("a", "b", True)
-    net.settle(ACK_TIMEOUT_S)
-    assert closed() == []
 
 
 def test_losses_on_too_many_channels_to_remember_disconnect_all_subscribers(linked):

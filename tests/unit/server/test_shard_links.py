@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import RaftKVError
-from raftkv.server.client_state import CHANNEL
+from raftkv.server.client_state import CHANNEL, PATTERN
 from raftkv.server.pubsub import ShardLinks
 from raftkv.server.pubsub.shard_links import CHECK_STEPS
 from tests.unit.server.test_pubsub import Net, Node
@@ -65,6 +65,25 @@ def test_a_lost_message_disconnects_its_subscriber_at_any_stage_of_the_first_con
     shards.fail()
     shards.heal()
     assert (subscriber.is_closed, bystander.is_closed) == (True, False)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+@pytest.mark.parametrize("heals_at_once", [False, True])
+def test_a_client_that_subscribes_during_an_unnoticed_outage_is_disconnected(has_restarted, heals_at_once):
+    shards = TwoShards()
+    (earlier := shards.nodes[1].connect()).listen(CHANNEL, b"c")
+    shards.deliver()
+    shards.nodes[1].pubsub.forget(earlier.client)
+    shards.deliver()
+    if has_restarted:
+        shards.links[1]._run_id = "second"
+    (subscriber := shards.nodes[1].connect()).listen(PATTERN, b"c*")
+    shards.fail()
+    shards.links[0].note_dropped(1, b"c")
+    if not heals_at_once:
+        shards.fail()
+    shards.heal()
+    assert subscriber.is_closed
 
 
 def test_a_client_that_subscribes_after_the_outage_stays_connected():
