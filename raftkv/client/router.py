@@ -41,6 +41,7 @@ Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outc
 NOT_IN_TRANSACTION: Final = (
     "CROSSSLOT a transaction can hold a command for all keys only when every shard has cluster version 10"
 )
+OVERTAKEN: Final = "not retried, because a later command of the pipeline may have run"
 STRETCHES_MAX: Final = 4
 """Up to this many stretches run one after another. That costs about as much as a transaction across shards."""
 JOINED_MAX: Final = 2048
@@ -359,7 +360,7 @@ def keep_order(chunk: Sequence[Request], *, is_ordered: bool, by_key: bool) -> l
             for earlier in chain.from_iterable(waiting.pop(key, ()) for key in keys):
                 # Those in doubt have run in order, if at all.
                 if not earlier.done and (has_run or not earlier.in_doubt):
-                    earlier.reject(BusyError("not retried, because a later command of the pipeline may have run"))
+                    earlier.reject(BusyError(OVERTAKEN))
         if not request.done:
             is_behind = True
             for key in keys:

@@ -26,8 +26,10 @@ class CatalogAgreement:
         """The scripts that shard 0 has had, by generation."""
         self._seen: dict[str, int] = {}
         """The revision of each node when it was last compared."""
-        self._moves: dict[int, tuple[int, int]] = {}
-        """For each shard, its last move and its revision then. It prepares the next move with at least that one."""
+        self._moves: dict[int, tuple[int, int, int]] = {}
+        """For each shard, its last move, and its own revision and the target's when that froze."""
+        self._needed: dict[int, tuple[int, int]] = {}
+        """The first two of these for its last move that gave keys. It prepares the next with at least that revision."""
 
     def observe(self, member: Node) -> None:
         machine = member.machine
@@ -64,12 +66,16 @@ class CatalogAgreement:
             raise Violation("catalog", f"{node_id} has other {differing} than shard 0 had at revision {found.revision}")
 
     def _check_move(self, source: int, machine: StateMachine) -> None:
-        move = machine.shards.outgoing
-        last, needed = self._moves.get(source, (None, 1))
-        if move is None or move.id == last:
+        """Only a move that gives keys counts. A repeated order can freeze slots unprepared, but that move is aborted."""
+        if (move := machine.shards.outgoing) is None:
             return
-        self._moves[source] = move.id, self.revisions[source]
-        if (held := self.revisions.get(move.target, 0)) < needed:
+        if source not in self._moves or self._moves[source][0] != move.id:
+            self._moves[source] = move.id, self.revisions[source], self.revisions.get(move.target, 0)
+        (_, own, held), (last, needed) = self._moves[source], self._needed.get(source, (None, 1))
+        if move.phase != "given" or move.id == last:
+            return
+        self._needed[source] = move.id, own
+        if held < needed:
             raise Violation(
                 "catalog", f"shard {move.target} gets keys at revision {held}, but their source had {needed}"
             )

@@ -76,7 +76,10 @@ class _TracedLog:
     def info(self, event: str, /, **fields: object) -> None:
         self._member.world.note(event, self._member.id, " ".join(f"{name}={value}" for name, value in fields.items()))
 
-    warning = info
+    def warning(self, event: str, /, **fields: object) -> None:
+        self.info(event, **fields)
+        if "lost an element" in event and "session has expired" in str(fields.get("cause")):
+            self._member.world.guards["expired_pops"] += 1
 
     def error(self, event: str, /, **fields: object) -> None:
         self.info(event, **fields)
@@ -241,7 +244,7 @@ class _ShardChecker(InvariantChecker):
     """Also reports each step to the checkers of slot ownership, of the catalog and of transactions."""
 
     def __init__(self, group: ShardGroup, world: Surroundings) -> None:
-        super().__init__(group.on_leader)
+        super().__init__(group.on_leader, everysec=group.profile.everysec)
         self._observe = partial(world.ownership.observe, group.cluster_id)
         self._agreement = world.agreement
         self._atomicity = world.atomicity

@@ -24,6 +24,7 @@ from chaos.sim.workloads.blocking import Delivery, JobQueueChecker
 from raftkv.client.block_timeouts import blocking_timeout_s
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.requests import Request, RequestKind
+from raftkv.client.router import OVERTAKEN
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.store.slots import key_slot
 
@@ -240,12 +241,14 @@ class PatientWatcher(ShardClient):
 class PipelineClient(ShardClient):
     """Sends pipelines of INCR to counters of its own in several slots. Each counter's replies must be its next values.
 
-    They may be in any order, because a command that is retried runs after the later ones that succeeded.
+    They may be in any order. A command that a later one has overtaken is not retried, so its outcome may stay unknown, which
+    excuses one missing value.
     """
 
     def __init__(self, world: World) -> None:
         super().__init__(world, "pipeliner")
         self._counts = dict.fromkeys(PIPELINED, 0)
+        self._unknown = dict.fromkeys(PIPELINED, 0)
 
     def next(self) -> None:
         requests = [Request([[b"INCR", key]], RequestKind.WRITE) for key in self.rng.choices(PIPELINED, k=4)]
@@ -253,11 +256,15 @@ class PipelineClient(ShardClient):
 
     def _check(self, requests: list[Request]) -> None:
         for key, count in self._counts.items():
-            replies = [self._outcome(request, (BusyError,)) for request in requests if request.commands[0][1] == key]
-            values = sorted(reply for reply in replies if reply is not REFUSED)
-            if values != [*range(count + 1, count + 1 + len(values))]:
+            replies = []
+            for request in (request for request in requests if request.commands[0][1] == key):
+                is_overtaken = str(request.reply).endswith(OVERTAKEN)
+                replies.append(self._outcome(request, (RaftKVError if is_overtaken else BusyError,)))
+            values = sorted(reply for reply in replies if reply is not REFUSED and reply is not UNKNOWN)
+            self._counts[key] = max([count, *values])
+            self._unknown[key] += replies.count(UNKNOWN) - (self._counts[key] - count - len(values))
+            if self._unknown[key] < 0 or len({value for value in values if value > count}) < len(values):
                 raise Violation("applied twice or lost", f"{key.decode()} went from {count} to {values}")
-            self._counts[key] += len(values)
         self.pause(0.1)
 
 

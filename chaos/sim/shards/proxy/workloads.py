@@ -163,6 +163,7 @@ class Jobs:
         found.update(word for member in members for reply in member.unwitnessed for word in reply.split())
         lost = [item for item in self.pushed if item not in found]
         allowed = self.unknown_pops + sum(not proxy.is_serving for proxy in self.left_to)
+        allowed += sum(group.guards["expired_pops"] for group in world.groups)  # an outage has outlasted the session
         if len(lost) > allowed:
             raise Violation("lost element", f"{lost} are missing, but only {allowed} pops have an unknown outcome")
 
