@@ -238,7 +238,10 @@ class ShardedSimulation:
             yield from unfinished_transactions(self._machines())
             yield from stale_catalogs(self._machines())
 
-        self._await(self.profile.drain_s, "left behind", unsettled)
+        # A shard waits longer for the coordinator of a script that may be slow.
+        parts = (part for machine in self._machines().values() for part in machine.transactions.prepared.values())
+        patience_s = max((part.order.patience_ms for part in parts), default=0) / 1000
+        self._await(self.profile.drain_s + patience_s, "left behind", unsettled)
         for group in self.groups:
             if len({(node.machine.shards.packed(), node.machine.transactions.packed()) for node in group.nodes}) > 1:
                 raise Violation("digest", f"the replicas of {group.cluster_id} differ in their state about shards")
