@@ -24,8 +24,10 @@ from raftkv.machine.batch import Group, commands_in
 from raftkv.machine.machine import StateMachine
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
-_UNPREDICTED: Final = frozenset({"MEMORY USAGE", "SWAPDB"})
-"""MEMORY USAGE declares what it reads outside the log, and SWAPDB changes what the keys after it refer to."""
+_UNPREDICTED: Final = frozenset({"MEMORY USAGE", "SWAPDB", "FT.GET", "FT.MGET"})
+"""MEMORY USAGE declares what it reads outside the log, and SWAPDB changes what the keys after it refer to. The others
+finish an index first, as a logged query does.
+"""
 
 
 def one_command_per_entry(steps: Sequence[Step]) -> list[Step]:
