@@ -66,11 +66,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._later(0.0, self._run_due)
         self._due.append(handle)
 
-    def _run_due(self) -> None:
+    def run_inside(self, callback: Callable[[], object]) -> None:
+        """Call a function as the running loop, so that the tasks which it starts are this loop's."""
         asyncio._set_running_loop(self)
         try:
-            while self._due:
-                if not (handle := self._due.popleft()).cancelled():
-                    handle._run()
+            callback()
         finally:
             asyncio._set_running_loop(None)
+
+    def _run_due(self) -> None:
+        while self._due:
+            if not (handle := self._due.popleft()).cancelled():
+                self.run_inside(handle._run)

@@ -128,12 +128,14 @@ class ShardNode(SimMember):
 
     def _boot(self) -> None:
         super()._boot()
+        later = self._while_alive(self.later)
+        self.loop = loop = VirtualLoop(later, self.monotonic)
         self.control = ShardControl(
             Replica(
                 machine=self.machine,
                 clock=self.serving.time,
                 host_ms=lambda: self.wall_ms() if self.group.shifts_deadlines else None,
-                call_later=self._while_alive(self.later),
+                call_later=lambda delay_s, callback: later(delay_s, loop.run_inside, callback),
                 submit=self._while_alive(self._submit),
                 read_barrier=self.read_barrier,
                 status=self._status,
@@ -143,7 +145,6 @@ class ShardNode(SimMember):
             )
         )
         self.catalog = CatalogControl(self.control, lambda done: done(None, None))  # no node has connections to close
-        self.loop = VirtualLoop(self._while_alive(self.later), self.monotonic)
         self.shards = Shards(self.control, self.settings, self.loop)
         call_soon = partial(self.later, 0.0)
         self.redirector = Redirector(self.machine, self.shards, self.read_barrier, self.monotonic, call_soon, Metrics())
