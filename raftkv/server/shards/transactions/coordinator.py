@@ -207,6 +207,7 @@ class TransactionCoordinator:
                     raise
                 if _may_overcome(transaction, error, findings) or await self._was_wrong_about_versions(attempt, error):
                     continue
+                error.with_traceback(None)  # or a cycle with this frame would keep the attempt's values
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
                 runs_again = transaction.result is not None and isinstance(refusal, ChangedError)
                 if runs_again or (transaction.session is None and transaction.once is None):
@@ -477,7 +478,10 @@ class TransactionCoordinator:
         answers = {}
         for shard, result in zip(parts, await gather(self._replica.call_later, steps), strict=True):
             if isinstance(result, RaftKVError):
-                raise result
+                try:
+                    raise result
+                finally:
+                    del result  # or a cycle with this frame would keep the attempt's values
             answers[shard] = result
         return answers
 

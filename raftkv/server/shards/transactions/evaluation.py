@@ -135,9 +135,9 @@ class Evaluation:
         load_values(self._ctx, values, fetched)
 
     def close(self) -> None:
-        """Free the values and effects, because this object is part of reference cycles."""
+        """Free everything now. This object is part of reference cycles, as are the frames of an error that it keeps."""
         self._scratch.drop_values()
-        del self._builder, self._remote, self._gate, self.replacements
+        vars(self).clear()
 
     def run(self, call: Call) -> Step:
         """Run a command of the transaction, add its effects to the parts, and return its reply.

@@ -312,7 +312,7 @@ class TransactionPlan:
             self._transaction.on_progress(len(self._calls))
             self.value_bytes = evaluation.replacements.held_bytes
             self._failures = evaluation.failures.pack() if evaluation.failures.counts else b""
-        self.result_bytes = evaluation.result_bytes
+            self.result_bytes = evaluation.result_bytes
 
     def _plan_open_round(self, exploration: Exploration, run: Run, builder: PartsBuilder) -> None:
         self._failures = b""

@@ -1,5 +1,6 @@
 """Scripts use any key, of any size, through the real coordinator. The shards run in memory, on a virtual clock."""
 
+import gc
 from dataclasses import replace
 from itertools import pairwise
 
@@ -9,8 +10,9 @@ from raftkv.commands.registry import TABLE
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS, LimitError
 from raftkv.server.shards.transactions import evaluation, exploration
+from raftkv.server.shards.transactions.calls import Call
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
-from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX
+from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_BYTES_MAX, Value
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards import harness
 from tests.unit.server.shards.harness import World
@@ -200,6 +202,35 @@ def test_a_command_that_a_shard_refuses_is_found_in_few_rounds(monkeypatch, refu
     before, text = entries(world), "for at = 0, 599 do redis.call('LREM', KEYS[1], 1, at) end"
     assert "not this one" in run(world, ["EVAL", text, 2, key, key_on(world, 1)]).message
     assert entries(world) - before < 100
+
+
+@pytest.mark.parametrize(
+    "ending",
+    ["", "error('no')", "redis.call('FT.CREATE', 'i', 'SCHEMA', 'v', 'TAG')", "redis.call('LREM', KEYS[1], 1, 'x')"],
+    ids=["success", "error", "refused by the coordinator", "refused by a shard"],
+)
+def test_the_copies_of_a_script_do_not_wait_for_the_garbage_collector(monkeypatch, ending):
+    def lrem(ctx, _argv):
+        if ctx.keyspace.slot_states is not None:
+            raise LimitError("not this one")
+        return 0
+
+    monkeypatch.setitem(TABLE, b"LREM", replace(TABLE[b"LREM"], function=lrem))
+    (world := World(shards=2)).wait(2)
+    direct(world, "RPUSH", key := key_on(world, 0), *BACKLOG, bytes(2 * VALUE_BYTES_MAX))
+    for number in range(100):
+        direct(world, "HSET", f"h:{number}", "v", bytes(10_000))
+    text = f"for at = 0, 99 do redis.call('HINCRBY', 'h:' .. at, 'n', 1) end {ending}"
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        run(world, ["EVAL", text, 2, key, key_on(world, 1)])
+        world.wait(1)
+        gc.collect()
+        assert not {type(item) for item in gc.garbage} & {Value, Call, exploration.Exploration}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
 
 
 def test_a_guess_that_loops_or_fails_does_not_count(world):
