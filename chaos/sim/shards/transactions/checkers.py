@@ -47,6 +47,8 @@ class Atomicity:
         self._timeline = timeline
         self._shards: defaultdict[int, _Shard] = defaultdict(_Shard)
         self._decided: set[TransactionId] = set()
+        self.locked_s: dict[TransactionId, float] = {}
+        """When each transaction first took locks."""
         self.released_s: dict[TransactionId, float] = {}
         """When each transaction last released locks."""
         self.counts: Counter[str] = Counter()
@@ -128,6 +130,7 @@ class Atomicity:
             elif transaction not in shard.held and highest > number:
                 raise Violation("lock order", f"{transaction} locks shard {number} after shard {highest}")
             shard.held[transaction] = prepared.order
+            self.locked_s.setdefault(transaction, self._timeline.scheduler.now)
             return
         if not isinstance(order, orders.Prepare):
             shard.ended.add(transaction)

@@ -39,7 +39,7 @@ from raftkv.commands.registry import Argv
 from raftkv.machine.alarms import NOSPACE, clear_command, raise_command
 from raftkv.machine.batch import PLAIN, Group, encode_group, tick_group
 from raftkv.machine.memory import evict_group
-from raftkv.machine.shards.transaction_orders import Confirm, Forget, TransactionId, TransactionOrder, transaction_group
+from raftkv.machine.shards.transaction_orders import TransactionOrder, transaction_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.disk import alarm_group
 from raftkv.server.shards import Change, MoveSlots, Transaction
@@ -236,11 +236,9 @@ class CrashMatrix(ShardedSimulation):
         self._await(FINISH_S, "left behind", obstacles)
 
     def _check_release(self) -> None:
-        first: TransactionId | None = next(
-            (item.id for _, item in self._logged if not isinstance(item, Confirm | Forget)), None
-        )
-        if first is not None and (late_s := self.atomicity.released_s.get(first, 0.0) - self._ended_s) > RELEASE_S:
-            raise Violation("locked too long", f"{first} held locks {late_s:.1f} s after the interruption")
+        for attempt, released_s in self.atomicity.released_s.items():
+            if (late_s := released_s - max(self._ended_s, self.atomicity.locked_s[attempt])) > RELEASE_S:
+                raise Violation("locked too long", f"{attempt} held locks for {late_s:.1f} s after the interruption")
 
     # -- the transaction
     def _begin(self) -> Callable[[], None]:
