@@ -52,6 +52,9 @@ def test_a_cuckoo_filter_errs_by_its_buckets_and_loses_nothing_to_deletions(seed
     assert sum(node("CF.MEXISTS", "k", *distinct(rng, 3000))) < allowed(filters * 2 * bucket_size / 255, 3000)
     assert all(node.apply(*(["CF.DEL", "k", item] for item in added[200:])))
     assert all(node("CF.MEXISTS", "k", *added[:200]))
+    assert all(
+        node.apply(*(["CF.DEL", "k", item] for item in added[10:200]))
+    )  # one item in full buckets keeps a filter
     assert node("CF.INFO k")["Number of filters"] < filters
 
 

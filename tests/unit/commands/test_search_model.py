@@ -56,14 +56,15 @@ def random_leaf(rng, *, is_legacy):
         return words_of(document) + [item.rstrip("s") for item in words_of(document) if not is_legacy]
 
     forms = {word} if is_legacy else {word.rstrip("s"), word.rstrip("s") + "s"}
+    pair = f'("{word}" "{other}")'  # it stands in a union, or the next clause would share its attributes, as in Redis
     return rng.choice(
         [
             (word.upper(), lambda d: not forms.isdisjoint(words_of(d))),
             (f'"{word}"', lambda d: word in words_of(d)),
             ("w'?e*t'", lambda d: "beet" in words_of(d)),
             ("%beat%", lambda d: "beet" in words_of(d)),
-            (f'("{word}" "{other}")=>{{$slop: 1}}', lambda d: any(abs(gap) <= 2 for gap in gaps(d, word, other))),
-            (f'("{word}" "{other}")=>{{$inorder: true}}', lambda d: any(gap > 0 for gap in gaps(d, word, other))),
+            (f"({pair}=>{{$slop: 1}} | none)", lambda d: any(abs(gap) <= 2 for gap in gaps(d, word, other))),
+            (f"({pair}=>{{$inorder: true}} | none)", lambda d: any(gap > 0 for gap in gaps(d, word, other))),
             (f"@text:{word}*", lambda d: f" {word}" in " " + d.get("text", "")),
             (f"*{word}", lambda d: any(item.endswith(word) for item in terms_of(d))),
             (f'"{word} {other}"', lambda d: f" {word} {other} " in f" {d.get('text', '')} "),

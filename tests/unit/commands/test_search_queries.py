@@ -139,6 +139,8 @@ def test_the_dialects_differ_in_precedence(node, query, first, second):
         ("*", "SORTBY year LIMIT 2 1000000 TIMEOUT 5000 WITHOUTCOUNT FORMAT STRING DIALECT 4", "bd"),
         ("@body:red", "INFIELDS 1 title", ""),
         ("@title:(apple red)", "SLOP 0 INORDER", "b"),
+        ("(apple red)=>{$inorder: true} apple", "SORTBY title", ""),
+        ("apple (apple red)=>{$inorder: true}", "SORTBY title", "b"),
         ("*", "INKEYS 3 d x a SORTBY year", "ad"),
         ("*", "FILTER year (1 5", "b"),
         ("red", "INFIELDS 1 title", "ab"),

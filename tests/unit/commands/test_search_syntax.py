@@ -274,7 +274,7 @@ OPTIONS = [
 def test_any_bytes_get_a_reply_or_a_command_error(node, seed):
     """Any other exception would escape from apply."""
     rng, answered = Random(seed), 0
-    for _ in range(1000):
+    for _ in range(1300):
         query = "".join(rng.choices(PIECES, k=rng.randint(1, 7))).encode()
         query = rng.choice([query, query, query, query[:-1], rng.randbytes(6)])
         command, options = (
