@@ -6,6 +6,7 @@ leads. A plan is logged by compare-and-set on that directory, so it never follow
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from math import inf
 from typing import Final
@@ -17,7 +18,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Autopilot, AutopilotPlan, Directory
 from raftkv.machine.shards.orders import SetDirectory
 from raftkv.server.shards.administration import Administration, Layout, cancelled, with_plan
-from raftkv.server.shards.balancing import READINGS, Assessment, Limits, Proposal, Reading
+from raftkv.server.shards.balancing import READINGS_KEPT, Assessment, Limits, Proposal, Reading
 from raftkv.server.shards.messages import LOAD, Rebalance
 from raftkv.server.shards.preflight import ask_memory, lack_of_room, overfilled, shortened_history
 from raftkv.server.shards.replica import Replica
@@ -44,7 +45,7 @@ class Balancer:
 
     def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc, administration: Administration) -> None:
         self._replica, self._view, self._rpc, self._administration = replica, view, rpc, administration
-        self._readings = deque[Reading](maxlen=READINGS)
+        self._readings = deque[Reading](maxlen=READINGS_KEPT)
         self._avoided_until: dict[int, float] = {}
         self.verdict = ""
         """What the last reading led to."""
@@ -84,10 +85,11 @@ class Balancer:
 
     async def _balance(self, directory: Directory, settings: Autopilot) -> None:
         active = [shard.number for shard in directory.shards if shard.state == "active"]
-        load, layout = await self._load(active, settings.interval_s), await self._administration.measure(directory)
+        rates, samples = await self._load(active, settings.interval_s)
+        layout = await self._administration.measure(directory)
         if not set(layout.owners).issubset(active):
             raise RaftKVError("a shard is being removed")
-        self._readings.append(Reading(layout.sizes, *load))
+        self._readings.append(Reading(array("q", layout.sizes), array("f", rates), samples))
         limits = await self._limits(directory, settings, layout, active)
         assessment, best = Assessment(layout.owners, self._readings, limits), Proposal(0.0, {})
         for proposal in assessment.proposals():

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from math import inf, sqrt
+from math import ceil, inf, sqrt
 from operator import add
 from typing import Final, NamedTuple
 
@@ -22,6 +22,9 @@ from raftkv.server.shards.planner import balance
 
 READINGS: Final = 3
 """How many readings in a row must call for a move."""
+SAMPLES_WANTED: Final = 2000
+READINGS_KEPT: Final = 8 * READINGS
+"""Readings with fewer samples are combined with earlier ones, or their error would hide a lasting imbalance."""
 TOLERANCE: Final = 0.12
 """Nothing moves while all shards are this close to the mean."""
 GAIN_MIN: Final = 0.004
@@ -82,11 +85,23 @@ class _Measure:
         """Return how much the cost falls if the first 0, 1, 2... slots move to a shard that has ``gap`` less.
 
         Two standard errors are deducted, or chance would keep shifting a compromise between memory and load. Slots
-        without a sample have an error too, or they would seem free to move to the shard of a very hot key.
+        without a sample have an error too, or they would seem free to move to the shard of a very hot key. The error is
+        that of the readings which confirm a proposal, taken together.
         """
         sums, unseen = accumulate(map(self.weights.__getitem__, slots)), UNSEEN_SAMPLES * self._sample_weight
-        error = 2 * abs(gap) * sqrt(self._sample_weight)
+        error = 2 * abs(gap) * sqrt(self._sample_weight / (READINGS - 1))
         return [0.0, *(2 * (moved * (gap - moved) - error * sqrt(moved + unseen)) for moved in sums)]
+
+
+def _recent(readings: Sequence[Reading]) -> list[Reading]:
+    """Return the last few readings, each with the load of as many intervals as it needs for enough samples."""
+    width = max(1, min(ceil(SAMPLES_WANTED / max(readings[-1].samples, 1)), len(readings) // READINGS))
+    rest, recent = [*readings], list[Reading]()
+    for reading in rest[: -READINGS - 1 : -1]:
+        rest, period = rest[:-width], rest[-width:]
+        load = [sum(rates) / width for rates in zip(*(item.load for item in period), strict=True)]
+        recent.insert(0, Reading(reading.memory, load, sum(item.samples for item in period)))
+    return recent
 
 
 class Assessment:
@@ -99,7 +114,7 @@ class Assessment:
                 _Measure(memory, MEMORY_MIN, inf, owners, limits.room),
                 _Measure(load, LOAD_MIN, samples, owners, limits.room),
             )
-            for memory, load, samples in readings
+            for memory, load, samples in _recent(readings)
         ]
         uneven = [not (memory.is_even and load.is_even) for memory, load in self._readings]
         self.is_even, self.stays_uneven = not uneven[-1], len(uneven) >= READINGS and all(uneven)

@@ -9,6 +9,7 @@ from chaos.cluster import wait_until
 from chaos.shards import slot_of
 from raftkv.admin.shards import is_running, slots_of
 from raftkv.protocol.encoder import encode_commands
+from raftkv.server.shards.balancing import READINGS_KEPT
 from tests.integration.cli.test_shards import shards
 from tests.repetition import in_soak
 
@@ -61,7 +62,7 @@ def test_80_percent_on_one_shard_comes_within_20_percent_of_even(make_sharded, s
         assert not is_even()
         interval = 1 if skewed == "both" else 5  # telling hot slots from cold ones takes more samples
         assert f"64.0 MiB every {interval} s" in shards(cluster, "autopilot", "on", "--interval", interval).stdout
-        wait_until(is_even, "the shards are even", 180)
+        wait_until(is_even, "the shards are even", max(180, 2 * READINGS_KEPT * interval))
         for words in ("MAYBE",), ("OFF", "INTERVAL", 1), ("ON", "INTERVAL"), ("ON", "INTERVAL", 0), ("ON", "X", 1):
             assert "INTERVAL" in client.call("RAFT.SHARDS", "AUTOPILOT", *words)
     text, status = shards(cluster, "status").stdout, cluster.status()

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import strategies as st
 
 from raftkv.server.shards import balancing
-from raftkv.server.shards.balancing import READINGS, Assessment, Limits, Reading
+from raftkv.server.shards.balancing import READINGS, READINGS_KEPT, Assessment, Limits, Reading
 from tests.repetition import for_all
 
 SLOTS = 480
@@ -29,7 +29,7 @@ class Model:
     def __init__(self, shards=3, bytes_max=inf, capacity=inf, immovable=()):
         self.shards, self.bytes_max, self.capacity, self.immovable = shards, bytes_max, capacity, immovable
         self.owners = [slot * shards // SLOTS for slot in range(SLOTS)]
-        self.readings = deque(maxlen=READINGS)
+        self.readings = deque(maxlen=READINGS_KEPT)
 
     def totals(self, amounts):
         pairs = [*zip(self.owners, amounts, strict=True)]
@@ -106,6 +106,15 @@ def test_sampling_errors_do_not_make_slots_flap(rng):
     costs = [model.cost(memory, load)]
     costs += [model.cost(memory, load) for _ in range(50) if model.step(memory, sampled(rng, load), 3000)]
     assert sum(after >= before for before, after in pairwise(costs)) <= 1
+
+
+@for_all(RANDOM, st.booleans(), examples=2, soak=30)
+def test_the_samples_of_a_light_load_add_up_until_they_justify_a_move(rng, is_memory_skewed):
+    model = Model()
+    memory, load = (model.skewed(1), UNIFORM) if is_memory_skewed else (UNIFORM, model.skewed(1))
+    for _ in range(40):
+        model.step(memory, [10 * count for count in sampled(rng, load, 200)], 200)
+    assert max(model.deviations(memory) + model.deviations(load)) < 0.2
 
 
 def test_one_hot_key_stays_and_two_are_separated():
