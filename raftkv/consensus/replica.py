@@ -456,7 +456,7 @@ class Replica:
         self.verifier.tick()
         self.state_repair.tick()
         self.snapshots.sender.send()
-        self.snapshots.receiver.tick()
+        self.snapshots.receiver.tick(may_load=not self.apply_recovery.is_freeing)
         self._expire_pending()
         if self.isolation.update(self.leader_id):
             self._fail_pending(Cause.CUT_OFF)

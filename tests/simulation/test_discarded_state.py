@@ -64,6 +64,22 @@ def test_a_repair_makes_room_too():
         assert member.replica.core.counters[DISCARDS] == 1
 
 
+def test_a_snapshot_is_not_loaded_while_the_discarded_state_takes_memory():
+    with cluster(snapshot_entries=10, retain_bytes=0, segment_bytes=8192) as group:
+        group.write(3)
+        group.shut_down(member := group.followers()[0])
+        group.write(250)
+        member.start()
+        recovery, receiver = member.replica.apply_recovery, member.replica.snapshots.receiver
+        recovery.has_data_to_free = lambda: True
+        with mock.patch.object(receiver, "_load_slice") as load:
+            group.until(lambda: receiver.is_complete)
+            group.write(3)
+        assert not load.called
+        recovery.has_data_to_free = lambda: False
+        group.until(lambda: receiver.installed_total)
+
+
 @contextmanager
 def two_without_state(group):
     """Yield two followers that have discarded their states, and install no snapshot until the block ends."""

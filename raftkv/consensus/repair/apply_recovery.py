@@ -100,6 +100,8 @@ class ApplyRecovery:
         """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
         self.is_connected: Callable[[str], bool] = lambda _peer: True
         self.lacks_memory: Callable[[], bool] = lambda: False
+        self.has_data_to_free: Callable[[], bool] = lambda: False
+        """Whether the process has yet to free large values that have lost their last reference."""
         self._makes_room = False
         """Whether the state was discarded for an incoming snapshot."""
         self.scripts = SlowScripts(core, progress, self._mark_slow)
@@ -368,6 +370,11 @@ class ApplyRecovery:
         """
         return self._garbage is not None or self._rebuild is not None
 
+    @property
+    def is_freeing(self) -> bool:
+        """Whether a discarded state still takes memory, which may be too short to build another."""
+        return self._garbage is not None or (self._is_discarded and self.has_data_to_free())
+
     def tick(self) -> None:
         """Take the next step in recovering from a log entry that could not be applied."""
         core = self._core
@@ -483,8 +490,8 @@ class ApplyRecovery:
         failed. Return True when the rebuild is complete.
         """
         core, snapshots = self._core, self._snapshots
-        if self._garbage is not None:
-            return False  # memory may be short, so free the old state first
+        if self.is_freeing:
+            return False
         if self._rebuild_at and (self._repair_if_possible() or core.monotonic() < self._rebuild_at):
             return False
         self._repair.cancel()

@@ -312,7 +312,7 @@ class SnapshotReceiver:
             self._released.append(staged)
 
     # ------------------------------------------------------------ slices
-    def tick(self) -> None:
+    def tick(self, *, may_load: bool = True) -> None:
         """Do a few milliseconds of work: load more of the received snapshot, and free more of the state that a snapshot
         replaced.
         """
@@ -329,7 +329,7 @@ class SnapshotReceiver:
             transfer.writer.step()
             if transfer.syncing is not None and transfer.syncing():
                 transfer.syncing, transfer.is_durable = None, True
-            if transfer.syncing is None:
+            if transfer.syncing is None and may_load:
                 self._advance(transfer)
         except OSError as error:
             self._abandon(transfer, error)

@@ -91,8 +91,9 @@ static int refill(Iterator *self)
         rest->stop = start;
     else
         rest->start = start + size;
-    /* Finding a batch in a list takes time in proportion to its length, so a long list has few batches. */
-    self->next_size = Py_MIN(2 * self->next_size, Py_MAX(PAUSE_EVERY, (Py_ssize_t)self->count / 64));
+    /* Finding a batch in a list takes time in proportion to its length, so the number of batches is bounded. It is high,
+     * because a short element takes ten times its size as an object. */
+    self->next_size = Py_MIN(2 * self->next_size, Py_MAX(PAUSE_EVERY, (Py_ssize_t)self->count / 512));
     return 1;
 }
 

@@ -254,6 +254,7 @@ class RaftGroup(Component):
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
         raft.replica.apply_recovery.lacks_memory = self._lacks_memory
+        raft.replica.apply_recovery.has_data_to_free = partial(bool, PROCESS_QUEUE)
         scripts = raft.replica.apply_recovery.scripts
         scripts.cpu_s, scripts.limit_s = thread_cpu_clock(), settings.script_time_limit_s
         machine.watchdog, machine.local_watchdog = scripts.watch_logged, scripts.watch_local
@@ -371,7 +372,10 @@ class RaftGroup(Component):
     def _trim_heap(self) -> None:
         """Return the holes that buffers and scripts leave, because the next request may need one large block."""
         if self.memory.own_limit:
-            self._trimmer.check(self.memory.used, self.memory.available)
+            receiver = self.raft.replica.snapshots.receiver
+            # The trimmer would take a second state, or one that is being freed, for overhead that it cannot return.
+            if not (PROCESS_QUEUE or receiver.is_receiving or receiver.has_more_to_do):
+                self._trimmer.check(self.memory.used, self.memory.available)
             self._entry_trimmer.check(0, self.memory.available)
         else:  # the size of the data is unknown, so any growth may be holes
             self._entry_trimmer.step(self._process.clock.monotonic(), 0, self.memory.resident_bytes)
