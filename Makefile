@@ -155,7 +155,7 @@ soak: $(SOAK_PARTS:%=soak-%) ## run every part of the long tests; with -k, also 
 
 soak-%: setup ## run one part: sanitize, unit, simulator, shards, transactions, models, chaos, nemeses, consensus, server, memory, frameworks, python-unit, python-processes, arm, or arm-unit-1 to arm-unit-4; SCALE=1 multiplies the seeds
 	$(if $(SOAK_$*),,$(error the soak has no part "$*", but these: $(SOAK_PARTS)))
-	@$(TEST_BASE) SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
+	@$(TEST_BASE) SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 1800 -m soak $(SOAK_$*) $(ARGS)
 
 soak-sanitize: sanitize ;
 

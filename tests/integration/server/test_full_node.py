@@ -249,7 +249,12 @@ def test_nodes_that_one_value_has_filled_restart_and_catch_up(make_target, monke
     cluster = target.cluster[0]
     with capped(target, monkeypatch, RAM_BYTES_MIN), Clients(target, RAM_BYTES_MIN) as clients:
         target.start()
-        clients.until_refused(map(GROWING[shape], count()))
+        if policy == "tier":  # the value moves to disk in pages, so only the disk would end it
+            connection = clients.connect()
+            for number in range(RAM_BYTES_MIN // 400_000):
+                connection.request(*GROWING[shape](number))
+        else:
+            clients.until_refused(map(GROWING[shape], count()))
         wait_until(lambda: all(map(cluster.serves, cluster.running)), "the followers", TIMEOUT_S)
         cluster.probe_timeout_s = TIMEOUT_S  # a digest of millions of elements takes long
         clients.catch_up_from_a_snapshot(60 if policy == "tier" else 20)  # tiering retains a longer log
