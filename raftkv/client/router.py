@@ -42,6 +42,7 @@ NOT_IN_TRANSACTION: Final = (
     "CROSSSLOT a transaction can hold a command for all keys only when every shard has cluster version 10"
 )
 OVERTAKEN: Final = "not retried, because a later command of the pipeline may have run"
+"""Ends the error of a command whose retry could reorder its pipeline."""
 STRETCHES_MAX: Final = 4
 """Up to this many stretches run one after another. That costs about as much as a transaction across shards."""
 JOINED_MAX: Final = 2048

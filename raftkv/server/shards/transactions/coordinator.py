@@ -778,7 +778,7 @@ def _may_overcome(transaction: Transaction, refusal: RaftKVError, findings: Find
     only_hooks_add = findings.has_left_slots and not any_takes_space(commands)
     may_go_on = not transaction.is_multi and (only_hooks_add or any(map(is_script, commands)))
     if may_go_on and refusal.message.startswith(f"{DISCARDED}{OutOfMemoryError.code} ") and not findings.is_full:
-        findings.has_left_slots = findings.is_full = findings.may_guess = True
+        findings.has_left_slots = findings.is_full = findings.guesses_freely = True
         return True
     return False
 

@@ -63,7 +63,7 @@ class Findings:
     """The keys of the last run. The next attempt locks them in its first round, which cannot deadlock."""
     untried: dict[int, Part] = field(default_factory=dict)
     """The commands that the last run has guessed at, if they are to be tried once its keys are locked."""
-    may_guess: bool = True
+    guesses_freely: bool = True
     """False once a shard has refused a round, because a wrong guess may have been the cause."""
     guessed: range = range(0)
     """The calls of the last run from its first guess on. Empty if it had to end at that guess."""
@@ -84,19 +84,19 @@ class Findings:
         """Note that a shard has refused an open round, and return whether another attempt can get further."""
         is_by_check = error.message.startswith(f"{DISCARDED}{RejectedError.code} ")
         guessed, self.guessed = self.guessed, range(0)
-        may_have_guessed = self.may_guess or bool(guessed)
+        may_have_guessed = self.guesses_freely or bool(guessed)
         is_by_command = not may_have_guessed and error.message.startswith(f"{DISCARDED}{CommandError.code} ")
         if (is_by_check or is_by_command) and self.detail is Detail.IF_SMALL:
             self.detail = Detail.IF_FITTING  # a script can catch a refusal only if the command runs on a copy
             self.needs = {key_ref: Need(*key_ref, self.detail) for key_ref in self.needs}
             return True
-        self.may_guess = False
+        self.guesses_freely = False
         self.suspects = range(max(guessed.start, self.suspects.start), guessed.stop) or guessed
         return may_have_guessed
 
     def calls_to_guess(self, calls: int) -> int:
         """Return how many more calls a run may make, if its first guess is at call number ``calls``."""
-        if self.may_guess:
+        if self.guesses_freely:
             return max(GUESSED_CALLS_MAX, GROWTH * calls)
         ahead = (max(calls, self.suspects.start) + self.suspects.stop) // 2 - 1 - calls
         return ahead if ahead >= BISECTED_CALLS_MIN else 0
@@ -185,7 +185,7 @@ class Run:
         """The keys whose present value only their shard has, each with the keys whose copies would make it known."""
         self._written: set[KeyRef] = set()
         self._calls = self._first_guess = self._last_call = self.first_miss = self._reports = 0
-        self.guesses_alike = exploration.findings.guesses_alike and exploration.findings.may_guess
+        self.guesses_alike = exploration.findings.guesses_alike and exploration.findings.guesses_freely
         self._real_replies: dict[bytes, Reply] = {}
         self._matched: dict[int, int] = {}
         self._blind_guesses: Counter[KeyRef] = Counter()
@@ -334,7 +334,7 @@ class Run:
         if earlier := guesses.get(tuple(commands[-1])):
             return earlier.pop()
         if shard not in self._ahead:
-            self._ahead[shard] = _with_more_iterations(commands) if self._exploration.findings.may_guess else []
+            self._ahead[shard] = _with_more_iterations(commands) if self._exploration.findings.guesses_freely else []
             self._wait_for(key_refs, 1)
         for key_ref in key_refs:
             self._blind_guesses[key_ref] += 1
