@@ -68,7 +68,10 @@ def pack_versions(rules: list[tuple[int, Rule]], slots: range, shift_ms: int) ->
 
 
 def limit_to_present(records: list[MovedVersions], now_ms: int, newest_index: int) -> None:
-    """Give the versions and horizons that lie in this shard's future its present time, and its next indexes in order."""
+    """Give the versions and horizons that lie in this shard's future its present time, and its next indexes in order.
+
+    The part of a transaction keeps its commit time, which the parts on other shards have too.
+    """
     points = {(moved.oldest_index, moved.oldest_ms) for moved in records}
     points.update((version.index, version.time_ms) for moved in records for version in moved.versions)
     first = shard_index(now_ms, max([newest_index, *(index for index, time_ms in points if time_ms <= now_ms)]))
@@ -79,9 +82,7 @@ def limit_to_present(records: list[MovedVersions], now_ms: int, newest_index: in
             moved.oldest_index, moved.oldest_ms = indexes[moved.oldest_index], now_ms
         for at, version in enumerate(moved.versions):
             if version.time_ms > now_ms:
-                moved.versions[at] = replace(
-                    with_commit_times(version, ()), index=indexes[version.index], time_ms=now_ms
-                )
+                moved.versions[at] = replace(version, index=indexes[version.index], time_ms=now_ms)
 
 
 def check_versions(record: bytes, slots: range, placement: Placement) -> None:

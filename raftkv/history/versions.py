@@ -113,7 +113,7 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PartVersion(Version, frozen=True, gc=False):
-    """A version that the part of a transaction has written after another shard had decided it."""
+    """A version that the part of a transaction across shards has written."""
 
     commit_times: tuple[CommitTime, ...] = ()
     """That of the decision, and those of any other writes of the key in the same entry."""

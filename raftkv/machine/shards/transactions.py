@@ -349,13 +349,13 @@ class TransactionState:
         if once is not None:
             self._host.idempotency.make_space(once.capacity, context.now_ms)
         self.trials.pop(order.id, None)
-        with self._reply_room(context, allowance) as room:
+        history = History.find(context.keyspace) if order.others and is_marked(order.id) else None
+        commit_time = None if history is None else history.commit_time
+        with self._reply_room(context, allowance) as room, _decided_at(context.keyspace, commit_time):
             replies = self._run(context, order, time_ms, {}, room, out_of_memory=context.out_of_memory)
         for shard in order.others:
             self.decided[shard] += 1
             _add_to_sum(context, self.decided_sums, shard, order.id)
-        history = History.find(context.keyspace) if order.others and is_marked(order.id) else None
-        commit_time = None if history is None else history.commit_time
         if order.others or order.session or once or order.delegations:
             slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
             request = order.layout, order.session, once

@@ -194,3 +194,25 @@ def test_a_part_that_an_overflowed_rule_has_dropped_does_not_show_before_its_dec
     world.wait(4)
     assert is_too_old(at(world, "TIME", decided - 1, a, b))
     assert at(world, "TIME", decided, a, b) == NEW
+
+
+@pytest.mark.parametrize("ahead", [0, 1])
+@pytest.mark.parametrize("source", [0, 1])
+@pytest.mark.parametrize("is_trimmed", [False, True])
+def test_a_move_after_a_clock_jump_keeps_the_parts_together(ahead, source, is_trimmed):
+    world, *keys = recording()
+    world[ahead].ahead_ms, points = 1_800_000, []
+    for step in ("write", "move", "wait"):
+        if step == "write":
+            run(world, ["MSET", keys[0], "new", keys[1], "new"])
+        elif step == "move":
+            if is_trimmed:
+                trim(world[source])
+            world.change(MoveSlots(slot := key_slot(keys[source].encode()), slot, 1 - source))
+            world.finish()
+        world.wait(1)
+        points += [group.machine.stamp_ms for group in world.groups] + [world[1 - ahead].wall_ms() - 1]
+    for point in points:
+        replies = [run(world, ["HISTORY.AT", "TIME", point, "GET", key]) for key in keys]
+        assert replies in (OLD, NEW) or any(isinstance(reply, RaftKVError) for reply in replies), (point, replies)
+    assert at(world, "TIME", points[2], *keys) in (OLD, NEW) or is_trimmed
