@@ -95,7 +95,8 @@ class RecordingNode(Node):
         self.machine.keyspace.filter_keys(self, everything, self.record)
 
     def record(self, *key_ref):
-        self.machine.keyspace.after_commit(self.record_committed, key_ref)
+        if not self.machine.keyspace.removes_fields:  # an entry removes expired fields whatever its command
+            self.machine.keyspace.after_commit(self.record_committed, key_ref)
 
     def record_committed(self, key_ref):
         self.changed[key_ref] = self.written[key_ref] = None
