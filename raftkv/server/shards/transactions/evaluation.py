@@ -24,7 +24,7 @@ from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
-from raftkv.commands.slots import is_flush, uses_only_first_key
+from raftkv.commands.slots import data_command, is_flush, uses_only_first_key
 from raftkv.commands.traits import KeyRef, Write
 from raftkv.errors import CommandError, RefusedError, ScriptEndError
 from raftkv.hooks.failures import FailureLog
@@ -219,9 +219,9 @@ class Evaluation:
             if self._failure is None:
                 if len(argv) > 1 and (earlier := self._checked.get((database, argv[0], argv[1]))) is not None:
                     return self._repeat(earlier, argv)
+                if self._gate is not None and (found := data_command(argv)) and found.write and found.keys_of(argv):
+                    return self._gate.run(ctx, argv)  # as on one shard, a BEFORE hook also sees a malformed call
                 call = self._resolver.resolve(database, argv)
-                if self._gate is not None and call.keys and call.command is not None and call.command.write:
-                    return self._gate.run(ctx, argv)
                 reply = self._run_for_script(call)
                 if self._remote is not None and argv[0] in SCALAR_COMMANDS and uses_only_first_key(call.command):
                     self._checked[database, argv[0], argv[1]] = call  # these draw no random numbers

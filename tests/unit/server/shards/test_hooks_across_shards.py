@@ -83,6 +83,14 @@ def test_an_after_hook_gets_each_command_once_and_only_for_changes(world, items)
     world.compare(["SET", first, 1], ["LLEN", "audit"], ["MSET", second, 1, third, 1], ["LINDEX", "audit", -1])
 
 
+@pytest.mark.parametrize(("pattern", "code"), [("key*", "REJECTED"), ("other", "ERR")])
+def test_a_before_hook_sees_a_malformed_call_first(world, pattern, code):
+    first, second, third = keys_on_each(world)
+    hook(world, pattern, "BEFORE", "no")
+    text = "return redis.pcall('MSET', unpack(ARGV))"
+    assert world.compare(["EVAL", text, 2, first, second, first, 1, second, 2, third]).code == code
+
+
 def test_a_before_hook_reads_any_key_and_rewrites_once(world):
     hook(world, "key*", "BEFORE", "prefix", "SET")
     hook(world, "key*", "BEFORE", "if_open")
