@@ -472,8 +472,8 @@ def test_a_message_from_a_peer(leader, follower):
 
 def test_a_callback_outside_every_boundary_leaves_no_client_waiting(leader):
     waiting, idle = leader.connect(), leader.connect()
-    with leader.bug("callback", "server.writes.proposer:Proposer._take"):
-        waiting.send(resp("SET", "k", "v"))
+    with leader.bug("callback", "machine.machine:StateMachine.prepare", "poison"):  # not in a housekeeping entry
+        waiting.send(resp("SET", "k", "poison"))
         assert waiting.is_closed()
         assert idle.do("PING") == PONG
 
