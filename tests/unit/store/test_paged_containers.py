@@ -152,9 +152,8 @@ def sorted_set_calls(rng):
     )
 
 
-@pytest.mark.parametrize("seed", soak_after(3, range(scaled(24))))
-@pytest.mark.parametrize("generate", [hash_calls, set_calls, sorted_set_calls])
-def test_no_reply_refusal_or_digest_reveals_pages(generate, seed):
+def compare_random_calls(generate, seed):
+    """Return the most pages that the value had."""
     rng, tier = Random(seed), EagerTier(page_bytes=(100, 700, 5000)[seed % 3], accounts=True)
     budget, steps = rng.choice((1 << 30, 900 * KIB)), 150
     plain, paged, most_pages = Node(None, budget), Node(tier, budget), 0
@@ -183,7 +182,14 @@ def test_no_reply_refusal_or_digest_reveals_pages(generate, seed):
         assert value_digest(paged.value() or b"") == value_digest(plain.value() or b""), step
         most_pages = max(most_pages, tier.store.pager.stubs)
     assert digest_of(paged.machine.keyspace) == digest_of(plain.machine.keyspace)
-    assert most_pages > 1
+    return most_pages
+
+
+@pytest.mark.parametrize("seed", soak_after(3, range(scaled(24))))
+@pytest.mark.parametrize("generate", [hash_calls, set_calls, sorted_set_calls])
+def test_no_reply_refusal_or_digest_reveals_pages(generate, seed):
+    """With a few seeds, the value never gets pages. Another then takes their place."""
+    assert any(compare_random_calls(generate, seed + 600 * turn) > 1 for turn in range(3))
 
 
 def test_names_with_the_same_checksum_are_told_apart():

@@ -145,13 +145,8 @@ GENERIC = ["DUMP k", "MEMORY USAGE k", "COPY k c REPLACE", "RENAME c k", "TYPE k
 HOOK = [to_argv(library("pages", accept="return true")), "HOOK.ADD nested k* CHECK accept"]
 
 
-@pytest.mark.parametrize("seed", soak_after(3, range(scaled(24))))
-@pytest.mark.parametrize(
-    ("generate", "page_sizes", "steps"),
-    [(list_calls, (1, 20, 700), 400), (stream_calls, (1, 12_000, 60_000), 150), (series_calls, (64, 9000, 300), 40)],
-    ids=["list", "stream", "series"],
-)
-def test_no_reply_refusal_or_digest_reveals_pages(generate, page_sizes, steps, seed):
+def compare_random_calls(generate, page_sizes, steps, seed):
+    """Return the most pages that the value had."""
     rng, tier = Random(seed), EagerTier(page_bytes=page_sizes[seed % 3], accounts=True)
     budget = rng.choice((1 << 30, 900 * KIB))
     plain, paged, most_pages = Node(None, budget), Node(tier, budget), 0
@@ -180,7 +175,18 @@ def test_no_reply_refusal_or_digest_reveals_pages(generate, page_sizes, steps, s
         assert value_digest(paged.value() or b"") == value_digest(plain.value() or b""), step
         most_pages = max(most_pages, tier.store.pager.stubs)
     assert digest_of(paged.machine.keyspace) == digest_of(plain.machine.keyspace)
-    assert most_pages > 1
+    return most_pages
+
+
+@pytest.mark.parametrize("seed", soak_after(3, range(scaled(24))))
+@pytest.mark.parametrize(
+    ("generate", "page_sizes", "steps"),
+    [(list_calls, (1, 20, 700), 400), (stream_calls, (1, 12_000, 60_000), 150), (series_calls, (64, 9000, 300), 40)],
+    ids=["list", "stream", "series"],
+)
+def test_no_reply_refusal_or_digest_reveals_pages(generate, page_sizes, steps, seed):
+    """With a few seeds, the value never gets pages. Another then takes their place."""
+    assert any(compare_random_calls(generate, page_sizes, steps, seed + 600 * turn) > 1 for turn in range(3))
 
 
 @pytest.mark.parametrize("name", AGGREGATORS)
