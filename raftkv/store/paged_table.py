@@ -249,7 +249,11 @@ class PagedTable(Journaled):
         return head_bytes + self.fixed_bytes() + self._added_bytes() + self.paged_bytes
 
     def page_out(self, pager: Pager, wanted: int) -> int:
-        return self._all_or_nothing(self._page_out, pager, wanted)
+        freed = self._all_or_nothing(self._page_out, pager, wanted)
+        if not self.head:  # a dict keeps the table of its largest size
+            emptied, self.head = self.head, self.plain_class()
+            freed += emptied.memory(0) - self.head.memory(0)
+        return freed
 
     def page_in(self) -> None:
         self._all_or_nothing(self._page_in)
