@@ -172,9 +172,11 @@ class PagedTable(Journaled):
 
     def pieces(self) -> Iterator[bytes]:
         """Return the elements as ``split_container`` does. More may be paged out while they are read."""
-        return chain(split_container(self.head), self._paged_pieces(self._by_order.by_leaf(), self.paged_hashes))
+        return self._pieces(self.head, self._by_order.by_leaf(), self.paged_hashes)
 
-    def _paged_pieces(self, leaves: Iterator[list[bytes]], hashes: int) -> Iterator[bytes]:
+    def _pieces(self, head: Any, leaves: Iterator[list[bytes]], hashes: int) -> Iterator[bytes]:
+        yield from split_container(head)  # this frame's reference makes paging work on a copy
+        del head
         for rows in filter(None, leaves):
             elements = [*map(split_row, rows)]
             hashes -= sum(starmap(self.element_hash, elements))
