@@ -261,7 +261,7 @@ programs:
 docker-dependencies:
 	@BASE="$(BASE)" tests/setup/docker.sh
 
-arm: build/arm/.installed ## install this tree into build/arm, an emulated aarch64 Python; needs Debian, and root for QEMU
+arm: build/arm/.installed ## install this tree into build/arm, an emulated aarch64 Python; needs Debian, and root for a cross compiler
 
 # An installation made without a compiler lacks the C extension, so reinstall once a compiler is available.
 system-packages:

@@ -25,6 +25,15 @@ apt-get -qq --config-file "$state/apt.conf" update
 apt-get -qq --config-file "$state/apt.conf" install --download-only --no-install-recommends \
   python3 libpython3-dev libstdc++6 >/dev/null
 find "$state/archives" -name '*.deb' -exec dpkg-deb --extract {} "$system" \;
+
+# Debian 12's dynamic QEMU aborts when a forked child starts a thread, as that of a snapshot does. The static one is only
+# unpacked, because installing it would change binfmt_misc. Since Debian 13, it is a link into qemu-user.
+own_apt() { apt-get -qq --config-file "$state/apt.conf" -o APT::Architecture="$(dpkg --print-architecture)" "$@"; }
+own_apt update
+(cd "$state" && own_apt download qemu-user qemu-user-static)
+for package in "$state"/qemu-user*.deb; do
+  dpkg-deb --fsys-tarfile "$package" | tar -x -C "$environment" --strip-components 2 --wildcards './usr/bin/qemu-aarch64*'
+done
 rm -r "$state"
 [ -e "$system/lib" ] || ln -s usr/lib "$system/lib" # since Debian 13, no package has the loader's directory
 
@@ -38,7 +47,7 @@ ln -s ../aarch64-linux-gnu "$environment/include/aarch64-linux-gnu"
 # pointer authentication and SVE, which are several times slower to emulate.
 cat >"$environment/bin/python" <<END
 #!/bin/sh
-exec '$(command -v qemu-aarch64)' -cpu neoverse-n1 -L '$system' -0 '$environment/bin/python' '$system/usr/bin/$python' "\$@"
+exec '$environment/bin/qemu-aarch64-static' -cpu neoverse-n1 -L '$system' -0 '$environment/bin/python' '$system/usr/bin/$python' "\$@"
 END
 chmod +x "$environment/bin/python"
 mkdir -p "$environment/lib/$python/site-packages"

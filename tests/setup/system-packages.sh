@@ -21,7 +21,7 @@ if [ "${1:-}" = --grpc ]; then wanted="$wanted go:golang-go grpc_python_plugin:p
 
 missing=""
 if [ "${1:-}" = --arm ]; then
-  wanted="qemu-aarch64:qemu-user aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu"
+  wanted="aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu"
   [ -e /usr/aarch64-linux-gnu/include/stdio.h ] || missing=" libc6-dev-arm64-cross"
 fi
 if [ "${1:-}" = --frameworks ]; then
