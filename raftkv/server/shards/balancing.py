@@ -89,7 +89,7 @@ class _Measure:
         that of the readings which confirm a proposal, taken together.
         """
         sums, unseen = accumulate(map(self.weights.__getitem__, slots)), UNSEEN_SAMPLES * self._sample_weight
-        error = 2 * abs(gap) * sqrt(self._sample_weight / (READINGS - 1))
+        error = 2 * abs(gap) * sqrt(self._sample_weight / max(READINGS - 1, 1))
         return [0.0, *(2 * (moved * (gap - moved) - error * sqrt(moved + unseen)) for moved in sums)]
 
 
