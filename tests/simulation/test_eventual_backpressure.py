@@ -4,12 +4,14 @@ import pytest
 
 from chaos.sim.variants.eventual import EventualSimulation
 from raftkv.eventual.backpressure import SILENT_S, WAIT_S
+from raftkv.fast import FORM
 
 LIMIT, BATCH, STEP_S = 100, 20, 0.02
+BYTES_PER_S = 10_000 if FORM == "c" else 13_200  # without C, each operation is a third longer
 
 
 class SlowPeer(EventualSimulation):
-    """n2 receives 10 KB per second, a fraction of what n1 would write."""
+    """n2 receives only a fraction of what n1 would write."""
 
     def __init__(self):
         self.free_at = 0.0
@@ -20,7 +22,7 @@ class SlowPeer(EventualSimulation):
 
     def send(self, a, b, data):
         if b == "n2":
-            self.free_at = max(self.free_at, self.now) + len(data) / 10_000
+            self.free_at = max(self.free_at, self.now) + len(data) / BYTES_PER_S
         self.latency_s = self.free_at - self.now if b == "n2" else 0
         return super().send(a, b, data)
 
