@@ -27,6 +27,7 @@ IN_CI = {
     ("three shards", "kill coordinator"),
     ("watch", "write"),
     ("two rounds", "late"),
+    ("two rounds", "isolate decider"),
     ("once", "isolate coordinator"),
     ("once", "move decider"),
     ("once", "cancel coordinator"),

@@ -514,7 +514,13 @@ class TransactionCoordinator:
         try:
             answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
-            raise error if error.definite else RetryError(f"{error.message}; nothing was done") from None
+            if error.definite:
+                raise
+            if attempt.timeouts.script_s_max:  # the next attempt would wait long for this shard, with the others locked
+                self._abort(attempt, attempt.locked)
+                with suppress(NoLeaderError):
+                    await self._await_leader(shard, attempt.deadline)
+            raise RetryError(f"{error.message}; nothing was done") from None
         if answer.outcome.state in {"locked", "full"} and is_first and shard in attempt.locked:
             attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
