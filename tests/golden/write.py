@@ -1463,11 +1463,11 @@ def current() -> Iterator[tuple[str, Any]]:
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     yield "snapshot-1-state-6-cluster-11", lambda path: write_machine_snapshot(path, machine_with_lineage())
     yield (
-        "snapshot-1-state-6-cluster-11-commit-times",
+        "snapshot-1-state-6-cluster-11-parts",
         lambda path: write_machine_snapshot(path, machine_with_commit_times()),
     )
     yield (
-        "snapshot-1-state-6-cluster-11-trimmed",
+        "snapshot-1-state-6-cluster-11-parts-trimmed",
         lambda path: write_machine_snapshot(path, machine_with_trimmed_part()),
     )
     yield (
