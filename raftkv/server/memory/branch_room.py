@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from raftkv.fast import FORM
 from raftkv.server.memory.eviction import EvictionSelector
 from raftkv.store.memory import KEY_BYTES
 from raftkv.store.slots import SLOTS
@@ -17,7 +18,9 @@ from raftkv.store.usage import MemoryUsage
 CREATE_SHARE: Final = 4
 WRITE_SHARE: Final = 8
 """A new branch, and writes in branches, must leave these fractions of the limit free or evictable."""
-_TABLE_BYTES: Final = 6 * KEY_BYTES
+_ROW_BYTES: Final = KEY_BYTES if FORM == "c" else 2 * KEY_BYTES
+"""In Python, a table has a second dict for its deadlines."""
+_TABLE_BYTES: Final = 6 * _ROW_BYTES
 
 
 def branch_limits(
@@ -28,7 +31,7 @@ def branch_limits(
     for number, evictable in selector.evictable_bytes():
         usage = usages[number]
         keys = usage.database.size
-        tables = KEY_BYTES * keys + _TABLE_BYTES * min(keys, SLOTS)  # a parent's writes copy its shared tables
+        tables = _ROW_BYTES * keys + _TABLE_BYTES * min(keys, SLOTS)  # a parent's writes copy its shared tables
         reserved = tables * (usage.used - evictable) // usage.used if usage.database.family else 0
         room += evictable - reserved
         costs[number] = evictable + tables - reserved

@@ -83,12 +83,14 @@ class EvictionSelector:
     def evictable_bytes(self) -> Iterator[tuple[int, int]]:
         """Yield each database that has candidates, with an estimate of what evicting them all would free."""
         for number, usage in self._usages.items():
-            database, size = usage.database, usage.used // usage.database.size
+            database, keys = usage.database, self._candidates(usage)
+            size, shared = usage.used // database.size, 0
             if database.family and (rows := self._sample(usage, SHARED_SAMPLES, SHARED_SAMPLES)):
-                size = sum([row[1] + self._key_bytes[number] for row in rows if not database.is_shared(row[2])]) // len(
-                    rows
-                )
-            yield number, min(size * self._candidates(usage), usage.used)
+                sizes = [(row[1] + self._key_bytes[number], database.is_shared(row[2])) for row in rows]
+                size = sum([one for one, is_shared in sizes if not is_shared]) // len(rows)
+                shared = sum([one for one, is_shared in sizes if is_shared]) // len(rows)
+            # One large value among the samples could stand for far more than the shared keys leave.
+            yield number, max(min(size * keys, usage.used - shared * keys), 0)
 
     def choose(self, wanted: int, most: int | None = None) -> None:
         """Select keys to evict until they add up to ``wanted`` bytes (counted in :attr:`freed`).

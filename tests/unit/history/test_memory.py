@@ -7,6 +7,7 @@ from statistics import mean
 import pytest
 
 from raftkv.errors import OutOfMemoryError
+from raftkv.fast import FORM
 from raftkv.history.state import History
 from raftkv.protocol.replies import OK
 from tests.unit.server.test_memory import Node, commands, sets
@@ -34,7 +35,7 @@ def test_old_versions_make_room_so_that_eviction_does_not_empty_the_database(pol
     # Versions are freed a whole log entry at a time, so the sizes swing around their limits.
     used, keys, reclaimable = zip(*samples[40:], strict=True)
     assert mean(used) < 1.1 * LIMIT
-    assert min(keys) > 800
+    assert min(keys) > (800 if FORM == "c" else 650)
     assert LIMIT // 5 < mean(reclaimable) < LIMIT // 3
     assert follower.machine.digest() == node.machine.digest()
     assert (
