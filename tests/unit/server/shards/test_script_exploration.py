@@ -198,7 +198,7 @@ def test_a_command_that_a_shard_refuses_is_found_in_few_rounds(monkeypatch, refu
 
     monkeypatch.setitem(TABLE, b"LREM", replace(TABLE[b"LREM"], function=lrem))
     (world := World(shards=2)).wait(2)
-    direct(world, "RPUSH", key := key_on(world, 0), *BACKLOG, bytes(2 * VALUE_BYTES_MAX))
+    direct(world, "RPUSH", key := key_on(world, 0), bytes(2 * VALUE_BYTES_MAX), *BACKLOG)
     before, text = entries(world), "for at = 0, 599 do redis.call('LREM', KEYS[1], 1, at) end"
     assert "not this one" in run(world, ["EVAL", text, 2, key, key_on(world, 1)]).message
     assert entries(world) - before < 100
@@ -217,7 +217,7 @@ def test_the_copies_of_a_script_do_not_wait_for_the_garbage_collector(monkeypatc
 
     monkeypatch.setitem(TABLE, b"LREM", replace(TABLE[b"LREM"], function=lrem))
     (world := World(shards=2)).wait(2)
-    direct(world, "RPUSH", key := key_on(world, 0), *BACKLOG, bytes(2 * VALUE_BYTES_MAX))
+    direct(world, "RPUSH", key := key_on(world, 0), bytes(2 * VALUE_BYTES_MAX), *BACKLOG)
     for number in range(100):
         direct(world, "HSET", f"h:{number}", "v", bytes(10_000))
     text = f"for at = 0, 99 do redis.call('HINCRBY', 'h:' .. at, 'n', 1) end {ending}"
