@@ -373,7 +373,8 @@ class ApplyRecovery:
     @property
     def is_freeing(self) -> bool:
         """Whether a discarded state still takes memory, which may be too short to build another."""
-        return self._garbage is not None or (self._is_discarded and self.has_data_to_free())
+        is_empty = self._is_discarded and self._rebuild is None  # a rebuild must not wait for what it deletes itself
+        return self._garbage is not None or (is_empty and self.has_data_to_free())
 
     def tick(self) -> None:
         """Take the next step in recovering from a log entry that could not be applied."""
