@@ -327,6 +327,7 @@ def _request(target: Target, name: str) -> None:
         try:
             wait_until(lambda: _closed_clients(target) > closed, "the reason in the log", _LOG_DELAY_S)
         except AssertionError:
+            check_peaks(target, name)
             raise CheckError("the node does not reply", f"{error} in {name!r}\n{target.logs()}") from None
 
 

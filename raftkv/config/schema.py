@@ -322,7 +322,8 @@ class SettingsSchema:
         "auto",
         MemoryLimitOrAuto(),
         "Disconnect the largest clients when all clients' buffers together exceed this size; 0: no limit. auto is an "
-        "eighth of the RAM, and does not count the largest client while the node has that much RAM left.",
+        "eighth of the RAM (less below 256 MiB), and does not count the largest client while the node has that much "
+        "RAM left.",
         runtime=True,
     )
     redis_replica_json: str = _setting(

@@ -6,7 +6,14 @@ from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.cursors import Cursors
 from raftkv.server.memory.eviction import EvictionSelector
 from raftkv.server.memory.lazy_freeing import LazyFreeing, free_urgently
-from raftkv.server.memory.limits import CLIENTS_SHARE, BufferDefaults, effective_settings, tier_limit, window_bytes
+from raftkv.server.memory.limits import (
+    CLIENTS_SHARE,
+    BufferDefaults,
+    clients_limit,
+    effective_settings,
+    tier_limit,
+    window_bytes,
+)
 from raftkv.server.memory.manager import MemoryManager
 from raftkv.server.memory.young_generation import GC_GENERATIONS, YoungGenerationLimit
 from raftkv.util.system_memory import memory_available
@@ -23,6 +30,7 @@ __all__ = [
     "MemoryBudget",
     "MemoryManager",
     "YoungGenerationLimit",
+    "clients_limit",
     "effective_settings",
     "free_urgently",
     "map_large_blocks",

@@ -42,6 +42,11 @@ def tier_limit(settings: Settings, available: int) -> int:
     return MemoryLimit.in_bytes(settings.maxmemory, available) if settings.maxmemory_policy == TIER_POLICY else 0
 
 
+def clients_limit(available: int) -> int:
+    """Return the default of ``maxmemory_clients``. Below 256 MiB of RAM, the copies of a whole share would not fit."""
+    return min(available // CLIENTS_SHARE, max((available - BASE_BYTES) // (REPLY_COPIES + 2), 4 * MIB))
+
+
 def window_bytes(available: int) -> int:
     """Return how much may be in flight to the leader, to the log or to a follower, given ``available`` bytes of RAM."""
     return max(available // WINDOW_SHARE, MIB)

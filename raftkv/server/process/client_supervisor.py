@@ -11,7 +11,7 @@ from persistence import tier
 from raftkv.config import Settings
 from raftkv.platform.polling import DESCRIPTORS_PER_SOCKET
 from raftkv.server.client_state import ClientRegistry
-from raftkv.server.memory import CLIENTS_SHARE
+from raftkv.server.memory import clients_limit
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment, read_resident_bytes
 from raftkv.util.clock import Clock
@@ -104,7 +104,7 @@ class ClientSupervisor(Component):
     def _limit_memory(self) -> None:
         memory, setting, available = self._clients.memory, self._settings.maxmemory_clients, self._available
         if setting == "auto":  # one client may use its own limits in full, for as long as the others still fit
-            limit = available // CLIENTS_SHARE
+            limit = clients_limit(available)
             memory.set_limit(limit, lambda: read_resident_bytes() + limit <= available)
         else:
             memory.set_limit(MemoryLimit.in_bytes(setting, available) or math.inf, lambda: False)

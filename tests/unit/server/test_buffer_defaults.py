@@ -7,13 +7,18 @@ from dataclasses import replace
 import pytest
 
 from raftkv.config import Settings
-from raftkv.server.memory import BufferDefaults
+from raftkv.server.memory import BufferDefaults, clients_limit
 from raftkv.util.setting_types import GIB, MIB
 
 
 def test_nothing_changes_with_plenty_of_ram():
     settings = Settings(maxmemory="40%")
     assert not BufferDefaults(16 * GIB).changes(settings, settings)
+
+
+@pytest.mark.parametrize(("ram", "limit"), [(64, 4), (176, 16), (256, 32), (384, 48), (8192, 1024)])
+def test_clients_get_an_eighth_of_the_ram_unless_their_copies_would_not_fit(ram, limit):
+    assert clients_limit(ram * MIB) == limit * MIB
 
 
 def test_defaults_follow_maxmemory_until_the_operator_sets_them():
