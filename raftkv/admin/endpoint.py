@@ -107,9 +107,9 @@ class Endpoint:
     def _explain(self, error: Exception) -> str:
         match error:
             case ConnectionRefusedError():
-                return "Connection refused; check that the node runs, and check --address"
+                return "Connection refused; check that the node runs, and check the address"
             case socket.gaierror() | UnicodeError():
-                return "unknown host; check --address"
+                return "unknown host; check the address"
             case TimeoutError():
                 return f"no reply within {self.timeout_s:g} s; the node may be frozen or blocked, see --timeout"
             case ConnectionResetError():

@@ -447,7 +447,9 @@ class Replay:
                     continue
                 if not reached_ms and target.stamp_ms is not None:
                     first = format_timestamp(entry.stamp_ms)
-                    raise RaftKVError(f"{target} is before {self._source}, whose first timestamp is {first}")
+                    raise RaftKVError(
+                        f"{target} is before {self._source}, whose first timestamp is {first}; choose a later time"
+                    )
                 if index > start.index or self._scans_to_end:
                     self._look_ahead(entry, entries)
                 break

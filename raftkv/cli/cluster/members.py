@@ -20,7 +20,7 @@ from raftkv.client.conversion import report
 from raftkv.config import PEER_PORT_OFFSET
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.health import FAILED, Health
-from raftkv.util.setting_types import PORT_MAX, is_loopback, join_address, split_address
+from raftkv.util.setting_types import PORT_MAX, join_address, split_address
 
 POLL_S: Final = 0.2
 """Polling interval while waiting for a learner to be promoted."""
@@ -295,15 +295,14 @@ def start_command(node_id: str, address: str, cluster_id: str) -> list[str]:
 
 def start_advice(node_id: str, address: str, cluster_id: str) -> str:
     """Return instructions for starting the new node."""
-    host, _ = split_address(address)
     lines = [
         "start it on its machine, with an empty data directory:",
         "",
+        "  mkdir -p data",
         "  " + shlex.join(start_command(node_id, address, cluster_id)),
         "",
+        "Add the settings of the other members, such as peer_secret, requirepass and archive_dir.",
         f"If it listens on an address other than {address} (DNS, NAT), give that address to --peer-listen and add",
         f"  --peer-advertise {address}",
     ]
-    if not is_loopback(host):
-        lines.append("It needs the peer_secret and the requirepass of the other members.")
     return "\n".join(lines)

@@ -378,7 +378,7 @@ class OffsiteCopies(Component):
         if shard is not None:
             self._shards[shard] = status
         elif self._archiver is not None:
-            archive = status.archive or (0, 0, 0, "the leader has another archive_dir; give every node the same")
+            archive = status.archive or (0, 0, 0, "the leader lacks this archive_dir; give every node the same")
             self._archiver.follow(*archive, status.eventual)
             if self._tester is not None:
                 self._tester.tested_ms, self._tester.error = status.test

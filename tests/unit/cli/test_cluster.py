@@ -162,7 +162,7 @@ class TestChanges:
         words = shlex.split(command)
         assert words[:4] == ["raftkv", "server", "--id", "n4"]
         assert words[words.index("--listen") + 1] == "db4:7382"
-        assert "peer_secret" in done.stdout, "it is not on loopback"
+        assert "peer_secret, requirepass and archive_dir" in done.stdout
 
     @pytest.mark.parametrize("address", ["127.0.0.1:17382", "127.0.0.1:900", "[::1]:17382"])
     def test_the_printed_start_command_is_valid(self, address):
