@@ -99,6 +99,26 @@ def test_a_transient_memory_error_causes_no_abort_and_no_repair():
         assert not any("state_repairs_started" in member.replica.core.counters for member in group.members.values())
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_bug_of_the_fast_path_is_survived_more_than_once_between_snapshots(nodes):
+    original = StateMachine._apply_entry
+
+    def fail_in_bulk(machine, entry, found):
+        if machine.runner.stepper is None and b"bulk" in entry:
+            raise ValueError
+        return original(machine, entry, found)
+
+    with cluster(nodes=nodes) as group, mock.patch.object(StateMachine, "_apply_entry", fail_in_bulk):
+        group.write(3)
+        for key in (b"bulk1", b"bulk2"):
+            request = send(group, [], key=key)
+            group.until(request.outcome.__len__)
+            group.settle()
+            assert request.outcome == [[1, 1, 1]]
+        assert group.leader().replica.core.counters["apply_failures"] == 2
+        group.check()
+
+
 def test_partial_state_is_never_read_and_the_state_before_the_entry_can_be_snapshotted():
     with cluster() as group:
         group.write(2)

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol, Self
 
 from raftkv.consensus.journal import REGULAR
 from raftkv.errors import InvariantError, Position
+from raftkv.util.callbacks import ignore
 
 ABORT: Final = 4
 """First byte of an abort record. pysyncobj reserves 0 to 3."""
@@ -74,6 +75,8 @@ class Aborts:
         """Maps the index of an entry to its abort records: each record's own log index, and the position of the command
         to skip.
         """
+        self.stepwise: set[int] = set()
+        """The entries that were retried one command at a time. A replay on the fast path could fail again."""
 
     def add(self, index: int, payload: bytes) -> None:
         """Remember log entry ``index`` if it is an abort record, that is, an order to skip a command of an earlier
@@ -107,6 +110,6 @@ class Aborts:
         """Apply a committed log entry of any kind to ``machine``."""
         kind = payload[0] if payload else None
         if kind == REGULAR:
-            machine.apply(index, payload, self.positions(index))
+            machine.apply(index, payload, self.positions(index), ignore if index in self.stepwise else None)
         elif kind == ABORT:
             machine.confirm_abort(AbortRecord.decode(payload).entry)

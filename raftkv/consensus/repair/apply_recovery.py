@@ -193,6 +193,7 @@ class ApplyRecovery:
         self._progress.finish(index)
         self._progress.sync()  # otherwise, after a power loss, the file could claim that the process died here
         self._suspect = 0
+        self.aborts.stepwise.add(index)
         if index == self.scripts.entry:
             self._snapshots.request()  # or the next rebuild would run this slow script again
         self.scripts.forget()
