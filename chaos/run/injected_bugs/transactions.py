@@ -15,6 +15,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.locks import Claim
 from raftkv.machine.transactions import run_transaction
 from raftkv.machine.watches import Watches
+from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 
 _pass_time = StateMachine._expire_state
@@ -80,7 +81,8 @@ def _run_reordered(
     host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int, appends_first: bool
 ) -> Reply:
     order = sorted(range(len(commands)), key=lambda place: _is_append(commands[place]) != appends_first)
-    done = run_transaction(host, context, group, [commands[place] for place in order], limit)
+    moved = [commands[place] for place in order]
+    done = run_transaction(host, context, group._replace(data=encode_commands(moved)), moved, limit)
     return [done[order.index(place)] for place in range(len(order))] if isinstance(done, list) else done
 
 
