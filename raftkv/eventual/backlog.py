@@ -76,6 +76,12 @@ class ReplicationBacklog:
             return reversed(list(islice(reversed(self.records), left)))
         return islice(self.records, number - self.first, None)
 
+    def mark(self, stripe: int) -> None:
+        """Give a position to changes that have no operation, so that garbage collection can wait until every peer has
+        them. Every version vector covers the empty timestamp, so the record is never sent.
+        """
+        self.add([(stripe, b"", b"")])
+
     def add(self, records: list[EncodedOperation]) -> None:
         """Append operations, and drop the oldest if a limit is exceeded."""
         self.head += len(records)

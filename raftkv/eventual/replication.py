@@ -394,6 +394,7 @@ class EventualReplicator:
         Streaming of the stripe is paused for each peer that lacks those changes. ``source`` is the peer that sent the
         changes.
         """
+        self.backlog.mark(stripe)
         for other in self.peers.values():
             if other.transfer is not None and other.transfer.stripe == stripe:
                 # Restart the transfer. It sends later changes as operations, and this change has none.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation
+from raftkv.eventual.disk_format import VERSION
 
 BUDGET = 20_000
 
@@ -69,6 +70,29 @@ def test_an_excused_member_loses_no_write_and_resurrects_nothing(threshold):
     for member in world.members.values():
         assert sum(map(len, member.store.views[DATABASE].entries)) == 3
         assert not member.exchange.retention.held_bytes
+
+
+@pytest.mark.parametrize("form", [1, VERSION])
+@pytest.mark.parametrize("is_linked", [False, True], ids=["absent", "linked to the receiver"])
+def test_a_deletion_that_arrives_by_full_sync_is_kept_until_every_member_has_it(is_linked, form):
+    world = EventualSimulation(1, form=form, drain_threshold=3)
+    receiver, deleter, counter = world.members.values()
+    counter.run("INCRBY", "n", 5)
+    world.settle(1)
+    for other in ("n1", "n3"):
+        world.sever("n2", other)
+    if not is_linked:
+        world.sever("n1", "n3")
+    deleter.run("DEL", "n")
+    for number in range(20):
+        deleter.run("SET", "{n}other", number)
+    world.heal("n1", "n2")
+    for _ in range(12):
+        world.step(0.05)
+    assert (receiver.run("GET", "n"), counter.run("INCRBY", "n", 2)) == (None, 7)
+    world.settle(40)
+    assert everywhere(world, "GET", "n") == b"2"
+    assert not any(member.exchange.retention.held_bytes for member in world.members.values())
 
 
 def test_a_member_is_abandoned_only_near_maxmemory_and_all_converge():
