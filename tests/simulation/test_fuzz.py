@@ -398,8 +398,9 @@ def mget_takes_a_stub_for_another_type(monkeypatch):
     inject(monkeypatch, b"MGET", mget)
 
 
-def ttl_loads_the_value(monkeypatch):
-    inject(monkeypatch, b"TTL", lambda function, ctx, argv: (ctx.db.peek(argv[1]), function(ctx, argv))[1])
+def expiretime_loads_the_value(monkeypatch):
+    """The fast path would answer TTL without calling its function."""
+    inject(monkeypatch, b"EXPIRETIME", lambda function, ctx, argv: (ctx.db.peek(argv[1]), function(ctx, argv))[1])
 
 
 def a_loaded_value_is_not_installed(monkeypatch):
@@ -443,7 +444,7 @@ TIER_BUGS = [
     (a_loaded_value_is_not_installed, {"a tiered replica's state differs"}),
     (a_loaded_set_has_another_order, {"a tiered replica replies differently", "a tiered replica reads differently"}),
     (an_index_drops_cold_documents, {"a replica's indexes differ"}),
-    (ttl_loads_the_value, {"a command read a value that was not prefetched"}),
+    (expiretime_loads_the_value, {"a command read a value that was not prefetched"}),
 ]
 
 
