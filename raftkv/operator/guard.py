@@ -44,6 +44,8 @@ class _Guard:
     record: Record | None
     stopping: set[str] = field(default_factory=set)
     """The pods that earlier steps of this pass delete."""
+    desired: dict[int, set[str]] = field(default_factory=dict)
+    """The members that earlier steps of this pass ask for, by the shard's index."""
 
     def allow(self, step: Step) -> Step:
         """Return the step to take. Raises _UnsafeError."""
@@ -70,6 +72,7 @@ class _Guard:
         # Raising the replicas again must work, even to fewer members than there are voters.
         if deleted and shard.led and set(shard.led.desired or shard.led.voters) & set(shard.led.voters) - members:
             raise _UnsafeError(f"no member is removed until the deleted claim of {deleted[0]} is replaced")
+        self.desired[shard.names.index] = members
 
     def _write(self, kind: str, name: str, fields: Json) -> None:
         if kind == "StatefulSet" and "replicas" in fields.get("spec", {}):
@@ -146,8 +149,9 @@ class _Guard:
         staying = {name for name, other in shard.pods.items() if not other.terminating} - self.stopping
         running = {name: kind for name, kind in state.health.running.items() if name in staying}
         groups = [state.voters]
-        if pod in state.desired and pod in state.voters:  # autopilot may remove the other voters at any moment
-            groups.append(tuple(name for name in state.voters if name in state.desired))
+        if pod in state.voters:  # autopilot may remove the other voters at any moment
+            goals = filter(None, (state.desired, self.desired.get(shard.names.index)))
+            groups += [tuple(name for name in state.voters if name in goal or name == pod) for goal in goals]
         # With is_growing, the rule makes no exception for one or two voters, whose pod would return empty.
         return not any(restart_refusal(pod, voters, running, is_growing=True) for voters in groups)
 

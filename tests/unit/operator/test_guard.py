@@ -189,6 +189,21 @@ def test_a_claim_is_not_released_to_voters_that_are_being_removed():
     assert tuple(world.settle(SetMembers)[0].members) == THREE
 
 
+@pytest.mark.parametrize("desired", [THREE, ("db-0",)], ids=["in the same pass", "in a later pass"])
+def test_a_leaving_voter_keeps_its_claim_if_it_could_be_one_of_the_last_two(desired):
+    world = World.running(replicas=3)
+    world.spec["replicas"] = 1
+    world.step()
+    world.now += DRAIN_S + 1
+    world.lead(*THREE, desired=desired, settled=desired == THREE)
+    world.delete_claim("db-2")
+    steps = world.step()
+    assert any(isinstance(step, SetMembers) for step in steps) == (desired == THREE)
+    assert not any(isinstance(step, Restart) for step in steps)
+    world.lead("db-0")
+    assert world.restarts() == ["db-2"]
+
+
 @pytest.mark.parametrize("orphan", [False, True])
 def test_a_new_resource_resumes_deleted_claims_only_if_their_pods_stay(orphan):
     world = World.running(replicas=1)
