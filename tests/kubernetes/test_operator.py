@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from raftkv.operator import lease
 from raftkv.operator.spec import API_VERSION, BACKUP
 from raftkv.tls.authority import Authority
 from tests.kubernetes.harness import (
@@ -57,10 +58,11 @@ def test_members_grow_and_shrink_and_volumes_are_replaced(namespace, operator, c
     for pod, with_pod in (("raftkv-0", True), ("raftkv-1", False)):
         claim = cluster.uids("pvc")[f"data-{pod}"]
         with operator.scenario(f"replace a deleted claim{' and pod' * with_pod}"):
-            began = time.monotonic()
+            began, kills = time.monotonic(), operator.kills
             namespace.kubectl("delete", "--wait=false", f"pvc/data-{pod}", *([f"pod/{pod}"] if with_pod else []))
             cluster.wait_replaced(pod, claim)
-            assert time.monotonic() - began < 60
+            # After every third kill, no operator may act until the lease has expired.
+            assert time.monotonic() - began < 60 + lease.DURATION_S * (operator.kills // 3 - kills // 3)
         assert cluster.voters() == [THREE]
     assert_available(load)
 
