@@ -12,6 +12,20 @@ import pytest
 
 from chaos.cluster import wait_until
 from raftkv.client import AsyncRaftKV, RaftKV
+from tests.integration.conftest import wait_for_version
+
+
+@pytest.fixture
+def make_sharded(make_sharded):
+    """A client that connects before the cluster version is raised follows the old rules until it checks again."""
+
+    def make(*args, **settings):
+        sharded = make_sharded(*args, **settings)
+        for shard in sharded.shards:
+            wait_for_version(shard)
+        return sharded
+
+    return make
 
 
 class Counters:
