@@ -16,6 +16,7 @@ from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster
 from raftkv.server.disk import EXIT_DISK
 from tests.integration.chaos.test_chaos_run import chaos, results
+from tests.integration.conftest import wait_for_version
 from tests.integration.consensus.test_upgrades import lead
 from tests.integration.releases import PREVIOUS
 from tests.repetition import scaled
@@ -140,6 +141,7 @@ def test_old_disks_lose_only_the_writes_after_their_copies(tmp_path, monkeypatch
     written = []
     monkeypatch.setattr(old_disks, "_write", write)
     with closing(LocalCluster(tmp_path, 3, frozenset({"power"}), Random(1))) as local:
+        wait_for_version(local.cluster)  # copies without the incarnation ID would commit another
         local.execute(local.leader(), "SET", "before", "1")
         old_disks.revert_any(local, nodes, absent, Random(1))
         for node in range(3):

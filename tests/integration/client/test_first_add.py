@@ -17,7 +17,7 @@ from tests.integration.conftest import wait_for_version
 
 @pytest.fixture
 def make_sharded(make_sharded):
-    """A client that connects before the cluster version is raised follows the old rules until it checks again."""
+    """The client takes a shard that has yet to commit its incarnation ID for one below cluster version 10."""
 
     def make(*args, **settings):
         sharded = make_sharded(*args, **settings)
