@@ -181,7 +181,8 @@ class LogWriter:
 
     def segment_of(self, number: int) -> Segment:
         """Return segment ``number``, which must hold a live entry."""
-        return next(segment for segment in reversed(self.segments) if segment.number == number)
+        newest_first = self.segments[::-1]  # a copy, because the writer's thread may shorten the list
+        return next(segment for segment in newest_first if segment.number == number)
 
     def close(self) -> None:
         for segment in self.segments:
