@@ -25,7 +25,7 @@ function read(event) {
   const share = (x - area.left) / area.width;
   cursor.hidden = share < 0 || share > 1;
   if (cursor.hidden) { reading.textContent = hint; return; }
-  cursor.style.left = `${x - time.getBoundingClientRect().left}px`;
+  cursor.style.left = `calc(var(--gutter) + ${share} * (100% - var(--gutter)))`;  // follows a resize
   const place = Math.floor(share * time.dataset.until / time.dataset.width);
   const cells = [...slices[Math.min(place, slices.length - 1)].cells];
   const numbers = cells.map((cell, at) => cell.textContent && `${heads[at]} ${cell.textContent}`);

@@ -152,11 +152,16 @@ async def check_rendering(browser, report, directory):
         reading = await page.value("document.getElementById('reading').textContent")
         assert "acknowledged" in reading
         assert "n1 leader, term 1" in reading
+        cursor = await page.value("document.getElementById('cursor').getBoundingClientRect().x")
+        assert cursor == pytest.approx(plot[0] + 300, abs=1)
 
+        # After a tap, the cursor stays while the phone is turned.
+        await page.request("Input.dispatchMouseEvent", type="mouseMoved", x=1, y=1)
+        await page.value(f"time.dispatchEvent(new PointerEvent('pointerdown', {{clientX: {plot[0] + 300}}}))")
         await page.request(
             "Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=2, mobile=True
         )
-        assert await page.value("document.documentElement.scrollWidth") == 360
+        assert await page.value("[cursor.hidden, document.documentElement.scrollWidth]") == [False, 360]
         assert page.errors == []
         await page.value("document.body.insertAdjacentHTML('beforeend', '<img src=\"data:,\">')")
         while not page.errors:  # a deliberate CSP violation proves that errors are reported at all
