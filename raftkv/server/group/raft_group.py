@@ -186,7 +186,7 @@ class RaftGroup(Component):
             machine,
             self._time,
             submit,
-            lambda: self.memory.free_bytes,
+            lambda: self._current_memory().free_bytes,
             self._memory_use,
             process.clients,
             log,
@@ -395,8 +395,13 @@ class RaftGroup(Component):
     def _has_ram_for_copy(self) -> bool:
         return self.memory.has_ram_for_copy(read_resident_bytes())
 
+    def _current_memory(self) -> MemoryBudget:
+        """The budget is otherwise measured before an entry and in a periodic step, so it may lack the latest writes."""
+        self.memory.refresh(int(1000 * self._process.clock.monotonic()))
+        return self.memory
+
     def _memory_use(self) -> Memory:
-        memory = self.memory
+        memory = self._current_memory()
         return Memory(memory.used, memory.limit, memory.tiers, spare=min(memory.spare_bytes, memory.peer_spare_bytes))
 
     def _eventual_views(self) -> Mapping[int, Database]:
