@@ -65,6 +65,7 @@ class Topology:
         self.slot_of = slot_function(self.placed)
         self.orders_pipelines = False
         """Whether the cluster seems to have version 11, with RAFT.PIPELINE and RAFT.KEYSPACE STRICT."""
+        self._reports_transactions = False
         self._cluster = b""
         """The id of the sharded cluster, once a node has named it."""
         self._incarnations: dict[int, bytes] = {}
@@ -97,8 +98,8 @@ class Topology:
 
     @property
     def has_transactions(self) -> bool:
-        """Whether all shards are known to have cluster version 10, with which each gets an incarnation."""
-        return all(shard.number in self._incarnations for shard in self.active())
+        """Whether the shards are known to have cluster version 10. Release 0.2.0 shows that only by their incarnations."""
+        return self._reports_transactions or all(shard.number in self._incarnations for shard in self.active())
 
     def owner(self, slot: int) -> Shard:
         """Return the shard that is believed to own ``slot``."""
@@ -185,6 +186,7 @@ class Topology:
             if (placed := tuple(map(tuple, reply.get(b"placed", ())))) != self.placed:
                 self.placed, self.slot_of = placed, slot_function(placed)
             self.orders_pipelines = bool(reply.get(b"orders_pipelines"))
+            self._reports_transactions = bool(reply.get(b"transactions"))
             self.is_unsharded_again = not reply.get(b"sharded", 1)
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)

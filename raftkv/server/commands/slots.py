@@ -50,6 +50,7 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
             ),
             b"sharded": int(state.number is not None),
             b"orders_pipelines": int(state.number is not None and orders_pipelines(node.machine.cluster_version)),
+            b"transactions": int(state.number is not None and _owners_have_transactions(context, number)),
             b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
             b"incarnations": [
                 [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation
@@ -104,6 +105,20 @@ def raft_keyspace(context: ServerContext, argv: Argv) -> Reply:
 )
 def raft_pipeline(_context: ServerContext, _argv: Argv) -> Reply:
     raise CommandError("RAFT.PIPELINE needs RAFT.KEYSPACE ALL, and a linearizable database of a sharded cluster")
+
+
+def _owners_have_transactions(context: ServerContext, own: int) -> bool:
+    """Return whether each shard with slots is known to run transactions across shards.
+
+    An incarnation proves that, but the directory learns of it with a delay. So does a version that orders pipelines.
+    """
+    node, view = context.node, context.node.shards.control.view
+    versions = {item.shard: view.cluster_version(item.shard) for item in node.shards.ranges()}
+    versions[own] = node.machine.cluster_version
+    return all(
+        view.identity(number).incarnation or (version and orders_pipelines(version))
+        for number, version in versions.items()
+    )
 
 
 def _describe(shard: ShardView) -> Reply:

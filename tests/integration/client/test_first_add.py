@@ -11,21 +11,9 @@ from threading import Event
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch, inject
 from raftkv.client import AsyncRaftKV, RaftKV
-from tests.integration.conftest import wait_for_version
-
-
-@pytest.fixture
-def make_sharded(make_sharded):
-    """The client takes a shard that has yet to commit its incarnation ID for one below cluster version 10."""
-
-    def make(*args, **settings):
-        sharded = make_sharded(*args, **settings)
-        for shard in sharded.shards:
-            wait_for_version(shard)
-        return sharded
-
-    return make
+from raftkv.server.group import raft_setup
 
 
 class Counters:
@@ -95,6 +83,21 @@ def test_pipelines_keep_their_order_during_and_after_an_add(make_sharded):
 
 
 DBSIZE = "return redis.call('DBSIZE')"
+
+
+def commit_no_incarnation():
+    inject(raft_setup, "INCARNATIONS", range(0))
+
+
+def test_a_script_sees_all_shards_before_the_directory_has_their_incarnations(make_sharded):
+    sharded = make_sharded(0, fsync="no")
+    for _ in range(2):
+        sharded.prepare().patches[0] = Patch.of(commit_no_incarnation)
+    sharded.start(2)
+    for shard in sharded.shards:
+        with RaftKV(shard.addresses) as client:
+            client.mset({f"key:{number}": 1 for number in range(20)})
+            assert client.eval(DBSIZE, 0) == 20
 
 
 def test_the_concurrent_first_calls_of_a_new_client_are_routed(make_sharded):
