@@ -123,7 +123,7 @@ class LogWriter:
 
     def _needed(self) -> list[Segment]:
         """Return the segments that compaction has not made obsolete."""
-        return [segment for segment in self.segments if segment.number >= self.state.first_segment]
+        return [segment for segment in [*self.segments] if segment.number >= self.state.first_segment]
 
     def write(self, items: Sequence[LogItem], *, sync: bool) -> None:
         """Write ``items`` in order; with ``sync`` they, and all before them, are durable on return."""
