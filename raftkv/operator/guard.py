@@ -128,7 +128,7 @@ class _Guard:
         if not self._others_have_quorum(shard, pod):
             raise _UnsafeError(
                 f"{pod} keeps its {'deleted ' * is_deleted(claim)}claim, because the others have no quorum without its "
-                "data; repair them, or raise spec.replicas to 3"
+                "data; unless the shard is shrinking, repair them or raise spec.replicas to 3"
             )
         if shard.led and pod in shard.led.voters and not is_deleted(claim):
             raise _UnsafeError(f"{pod} keeps its claim, because it is a voter")
