@@ -407,7 +407,7 @@ class Replay:
             with translate_errors(self._source):
                 return _apply(start, _warn_of_arithmetic(start, entries), self._aborts, self._observe)
         except RaftKVError as error:
-            if self._scans_to_end or not isinstance(error.__cause__, ApplyFailedError):
+            if not _retry_stepwise(error, self._aborts):
                 raise
         self._scans_to_end = True
         del start
@@ -521,6 +521,14 @@ def _apply(
     return replace(start, index=index, term=term)
 
 
+def _retry_stepwise(error: RaftKVError, aborts: Aborts) -> bool:
+    """Return whether to replay again, with the failed entry applied one command at a time, as the nodes retry it."""
+    if not isinstance(cause := error.__cause__, ApplyFailedError) or cause.index in aborts.stepwise:
+        return False
+    aborts.stepwise.add(cause.index)
+    return True
+
+
 # ------------------------------------------------------------------ a stopped node
 def _from_node(path: str, files: Files) -> RestoredState:
     with DataDirectory.open_stopped(path, files) as directory:
@@ -533,6 +541,16 @@ def _from_node(path: str, files: Files) -> RestoredState:
 
 def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
     """Load the state of a stopped node whose directory the caller has locked."""
+    aborts = Aborts()
+    while True:
+        try:
+            return _replay_directory(directory, files, aborts)
+        except RaftKVError as error:
+            if not _retry_stepwise(error, aborts):
+                raise
+
+
+def _replay_directory(directory: DataDirectory, files: Files, aborts: Aborts) -> RestoredState:
     path = directory.path
     with closing(OverlayFiles(files)) as overlay:
         newest = (store := SnapshotStore(directory.snapshot_path, overlay)).newest()
@@ -550,7 +568,6 @@ def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
                 )
                 if (change := find_change(directory, files, log, machine, start.index)) is not None:
                     start.warnings.append(change.description)
-                aborts = Aborts()
                 aborts.add_all(log.beginning_with(ABORT, start.index + 1))
                 start = _apply(start, _log_entries(log, start.index + 1), aborts)
             if not start.index:

@@ -77,6 +77,8 @@ class ReplayRequest(msgspec.Struct, frozen=True):
     """Asks instead for the keys of the only interest, a prefix, as they were before ``first`` and if they differ now."""
     shard: int | None = None
     """With ``wants_past``, the group's number if it is a shard now."""
+    stepwise: frozenset[int] = frozenset()
+    """The entries that the node has applied one command at a time."""
 
 
 def framed(index: int, body: bytes) -> bytes:
@@ -97,7 +99,7 @@ def serve(parent: socket.socket) -> None:
 
 def _replay(parent: socket.socket, request: ReplayRequest, entries: _Entries) -> None:
     aborts = Aborts()
-    aborts.by_entry = request.aborts
+    aborts.by_entry, aborts.stepwise = request.aborts, {*request.stepwise}
     tier = request.tier
     machine = (
         StateMachine.for_replay()

@@ -172,6 +172,7 @@ class LogReplayer:
             tier,
             result is PastBatch,
             self._machine.shards.number,
+            frozenset(self._replica.apply_recovery.aborts.stepwise),
         )
         decode = msgspec.msgpack.Decoder(result).decode
         with translate_errors("a process that replays the log"):

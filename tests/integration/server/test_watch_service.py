@@ -11,10 +11,11 @@ from itertools import islice
 import pytest
 
 from chaos.cluster import wait_until
-from chaos.patches import Patch
+from chaos.patches import Patch, inject
 from chaos.trouble import limit_memory
 from raftkv.client import AsyncRaftKV, ClosedError, RaftKV, ResponseError
 from raftkv.errors import NoLeaderError
+from raftkv.machine.machine import StateMachine
 from tests.injected import bugs
 from tests.injected.watches import never_disconnect, replay_only_the_backlog, replay_only_the_log
 from tests.integration.wire import OK, Wire
@@ -201,6 +202,27 @@ def test_a_replay_that_the_ram_cannot_hold_is_refused(make_cluster):
         for argv in [("RAFT.WATCH", "KEY", "k", "FROM", 1), ("RAFT.PAST", "INDEX", 1, "k")]:
             assert str(client.call(*argv)).startswith("TRYAGAIN this node lacks the RAM")
         assert isinstance(client.call("RAFT.WATCH", "KEY", "k"), int)
+
+
+def fail_in_bulk():
+    original = StateMachine._apply_entry
+
+    def apply_entry(machine, entry, found):
+        if machine.runner.stepper is None and b"bulk" in entry:
+            raise ValueError
+        return original(machine, entry, found)
+
+    inject(StateMachine, "_apply_entry", apply_entry)
+
+
+def test_a_replay_passes_an_entry_that_the_node_had_to_retry(make_cluster):
+    cluster = make_cluster(1, start=False, fsync="no")
+    cluster.start_patched(0, Patch.of(fail_in_bulk) + Patch.of(replay_only_the_log))
+    cluster.wait_founded()
+    with RaftKV(cluster.addresses) as client:
+        assert [client.set("k", value) for value in ("bulk", "later")] == [True, True]
+        with client.changes("k", after=1) as changes:
+            assert [change.value for change in islice(changes, 2)] == [b"bulk", b"later"]
 
 
 def test_partitioned_node_ends_the_watch(make_cluster):

@@ -162,6 +162,24 @@ def test_an_abort_record_beyond_the_point_is_found(tmp_path, monkeypatch, record
     assert restore(tmp_path, 3)[1] == 2
 
 
+@pytest.mark.parametrize("fails_stepwise", [False, True])
+def test_a_failing_entry_is_retried_one_command_at_a_time(tmp_path, monkeypatch, fails_stepwise):
+    original = StateMachine.apply
+
+    def apply(self, index, entry, aborted=(), on_step=None):
+        if index in {3, 5} and (on_step is None or fails_stepwise):
+            raise ApplyFailedError(index, None, KeyError())
+        return original(self, index, entry, aborted, on_step)
+
+    put(Stored(tmp_path).log, entries(1, 7), 0)
+    monkeypatch.setattr(StateMachine, "apply", apply)
+    if fails_stepwise:
+        with pytest.raises(RaftKVError, match="The last point that can be reached is entry 2"):
+            restore(tmp_path, 7)
+    else:
+        assert restore(tmp_path, 7)[1] == 7
+
+
 # ------------------------------------------------------------------ reports
 def test_listings_give_the_restorable_times_without_a_key(tmp_path):
     storage = Storage(recipients=[str(x25519.Identity.generate().to_public())])
