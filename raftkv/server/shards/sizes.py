@@ -15,7 +15,7 @@ from raftkv.server.shards.replica import Replica
 from raftkv.store.cold_memory import resident_bytes
 from raftkv.store.extensions import extension_slot_bytes
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.memory import KEY_BYTES
+from raftkv.store.memory import DEADLINE_BYTES, KEY_BYTES
 from raftkv.store.sizes import is_container
 from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.json import JSON
@@ -50,14 +50,19 @@ def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) 
 
 def _estimate(database: Database, sample: Iterable[bytes], count: int) -> int:
     """Return the bytes of ``count`` keys. The largest of the sample counts once, as it may be the only one of its kind."""
-    sizes = [
-        weigh_key(key, value, False) + (0 if type(value) is bytes else _measure(value, ELEMENT_SAMPLES))
-        for key in sample
-        if (value := database.stored(key)) is not None
-    ]
+    sizes = [_weigh(database, key, value) for key in sample if (value := database.stored(key)) is not None]
     largest = max(sizes, default=0)
     others = (sum(sizes) - largest) * (count - 1) // (len(sizes) - 1) if len(sizes) > 1 else largest * (count - 1)
-    return KEY_BYTES * count + largest + others
+    tables = KEY_BYTES * count * (1 + database.eventual)  # the metadata of CRDTs has a table of its own
+    return tables + DEADLINE_BYTES * database.expires_count * count // (database.size or 1) + largest + others
+
+
+def _weigh(database: Database, key: bytes, value: Any) -> int:
+    """Return what a key takes on a shard that has ``maxmemory``, and so accounts for it, even if this one does not."""
+    size = weigh_key(key, value, True)
+    if database.eventual:
+        return size - weigh_key(key, value, database.ledger is not None) + database.weigh(key, value, ELEMENT_SAMPLES)
+    return size if type(value) is bytes else size + _measure(value, ELEMENT_SAMPLES)
 
 
 def _measure(value: Any, elements: int) -> int:
