@@ -20,6 +20,7 @@ from chaos.patches import Patch, inject
 from chaos.workloads.tiering import BALLAST
 from raftkv.store.cold import ColdStore
 from raftkv.store.keyspace import Database
+from raftkv.store.paged_list import PagedList
 from raftkv.store.pages import Page
 
 SHIM: Final = Path(__file__).with_name("tier_shim.c")
@@ -116,6 +117,7 @@ def instrument() -> None:
     thread_reads = ctypes.PyDLL(None).tier_shim_thread_reads
     thread_reads.restype = ctypes.c_int64
     write, read, install, read_page = ColdStore.write, ColdStore.read, Database.install, Page.read
+    load_first = PagedList._load_first
     from_file: dict[int, bool] = {}
     """For each record, whether the batch in which it was last read touched a file."""
 
@@ -137,13 +139,24 @@ def instrument() -> None:
             counters.loaded_from_files += from_file.pop(stub.record, False)
         return installed
 
+    def count_page(page: Page) -> None:
+        if not isinstance(page.record, bytes):
+            counters.loaded += 1
+            counters.loaded_from_files += from_file.pop(page.record.record, False)
+
     def counting_read_page(self: Page) -> bytes:
         record = read_page(self)
-        if not isinstance(self.record, bytes):
-            counters.loaded += 1
-            counters.loaded_from_files += from_file.pop(self.record.record, False)
+        count_page(self)
         return record
 
+    def counting_load_first(self: PagedList, count: int = 1) -> None:
+        """A pop reads its pages in a batch. So does a snapshot, which must not count."""
+        pages = self._pages[:count]
+        load_first(self, count)
+        for page in pages:
+            count_page(page)
+
+    inject(PagedList, "_load_first", counting_load_first)
     inject(Page, "read", counting_read_page)
     inject(ColdStore, "write", counting_write)
     inject(ColdStore, "read", noting_read)
