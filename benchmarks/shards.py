@@ -33,10 +33,7 @@ class Shards(LoadedSystem):
     def __init__(self, directory: Path, groups: int) -> None:
         super().__init__(directory / f"{groups}-groups")
         self._groups = groups
-        unused = iter(free_ports(4 * NODES * groups))
-        self.cluster = ShardedCluster(
-            self.directory, NODES, ports=lambda count: [next(unused) for _ in range(count)], proxy=True
-        )
+        self.cluster = ShardedCluster(self.directory, NODES, ports=free_ports, proxy=True)
 
     def start(self) -> None:
         for _ in range(self._groups):

@@ -391,11 +391,10 @@ class RaftKV(LoadedSystem):
 
     def start(self) -> None:
         count = self.nodes + self.spares
-        ports = free_ports(4 * count)
-        self.cluster = Cluster(free_layout(count, self.directory, among=ports[count:]), self.spares)
+        self.cluster = Cluster(free_layout(count, self.directory), self.spares)
         self.ports = self.cluster.ports
         if self.has_api:
-            self.api_ports = ports[:count]
+            self.api_ports = free_ports(count)
             for node, port in enumerate(self.api_ports):
                 self.cluster.extra_args[node] = ["--api-listen", f"{LOOPBACK}:{port}"]
         if self.route_peers:

@@ -24,7 +24,7 @@ from chaos.fuzz.arguments import START_MS
 from chaos.patches import NO_PATCH, Patch, inject
 from chaos.shards import ShardedCluster
 from raftkv.admin.connection import Connection
-from raftkv.admin.topology import LOOPBACK, free_ports, shuffled_ports
+from raftkv.admin.topology import LOOPBACK, free_ports
 from raftkv.commands.registry import Argv, Context
 from raftkv.fast import advance_replies
 from raftkv.protocol.encoder import encode_commands
@@ -100,11 +100,10 @@ class Target:
             folder = Path(stack.enter_context(TemporaryDirectory()))
             (folder / "clock").write_bytes(_TIME.pack(START_MS))
             self._clock = stack.enter_context(_map_clock(str(folder / "clock")))
-            ports = partial(free_ports, among=iter(shuffled_ports()))
             repeatable = Patch.of(make_repeatable, str(folder / "clock"))
             settings = _SETTINGS | {"create_databases": features}
-            self.single = ShardedCluster(folder / "single", 1, ports=ports, proxy=False, **settings)
-            self.sharded = ShardedCluster(folder / "sharded", 1, ports=ports, proxy=True, **settings)
+            self.single = ShardedCluster(folder / "single", 1, ports=free_ports, proxy=False, **settings)
+            self.sharded = ShardedCluster(folder / "sharded", 1, ports=free_ports, proxy=True, **settings)
             in_memory = Patch.of(run_in_memory) if features else NO_PATCH
             for cluster, count, own in ((self.single, 1, in_memory), (self.sharded, SHARDS, patch)):
                 stack.enter_context(closing(cluster))

@@ -14,7 +14,6 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 from operator import sub
 from pathlib import Path
 from random import Random
@@ -28,7 +27,7 @@ from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from chaos.trouble import limit_memory
 from raftkv.admin.connection import Connection, ReplyError
-from raftkv.admin.topology import free_ports, shuffled_ports
+from raftkv.admin.topology import free_ports
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.typed import ErrorText, Value
 
@@ -353,8 +352,7 @@ def run(target: Target, names: Sequence[str], keys: int = _KEYS) -> None:
 
 def _target_of(seed: int, directory: Path) -> Target:
     shards, nodes = topology_of(seed)
-    ports = iter(shuffled_ports())
-    cluster = ShardedCluster(directory, nodes, ports=partial(free_ports, among=ports), proxy=shards > 1, **SETTINGS)
+    cluster = ShardedCluster(directory, nodes, ports=free_ports, proxy=shards > 1, **SETTINGS)
     return Target(cluster, shards, AS_IF_CAPPED)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -15,7 +14,7 @@ from chaos.run.tier_probe import TierProbe
 from chaos.shards import ShardedCluster
 from chaos.toxiproxy.launch import start_server
 from chaos.workloads import EVENTUAL_DATABASE
-from raftkv.admin.topology import LOOPBACK, free_ports, shuffled_ports
+from raftkv.admin.topology import LOOPBACK, free_ports
 
 
 class ShardedTarget(Target):
@@ -40,9 +39,7 @@ class ShardedTarget(Target):
         """
         self.abilities: frozenset[Ability] = wanted | {"processes", "commands"}
         self.user = self.password = ""
-        # One iterator for all ports, because none of them is in use before the nodes start.
-        ports = partial(free_ports, among=iter(shuffled_ports()))
-        self.cluster = ShardedCluster(directory, nodes, ports=ports, proxy=True, **local_settings(wanted))
+        self.cluster = ShardedCluster(directory, nodes, ports=free_ports, proxy=True, **local_settings(wanted))
         self.shards: list[LocalCluster] = []
         self._proxy: subprocess.Popen[bytes] | None = None
         for number in range(shards):
@@ -57,7 +54,7 @@ class ShardedTarget(Target):
             if "links" in wanted:
                 if not toxiproxy:
                     self._proxy, toxiproxy = start_server(directory)
-                self.mesh = route_links(toxiproxy, self.shards, ports, round_trip_ms)
+                self.mesh = route_links(toxiproxy, self.shards, round_trip_ms)
                 for local in self.shards:  # cluster clients connect to the advertised addresses
                     for node, address in enumerate(local.addresses):
                         local.cluster.extra_env[node]["RAFTKV_ADVERTISE"] = address

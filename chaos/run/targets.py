@@ -27,7 +27,7 @@ from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
 from raftkv.admin import probe
 from raftkv.admin.children import search_path
-from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
+from raftkv.admin.topology import LOOPBACK, free_layout
 from raftkv.client.conversion import report, reports
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
@@ -210,13 +210,7 @@ class LocalCluster(Target):
             if "links" in wanted:
                 if not toxiproxy:
                     self._proxy, toxiproxy = start_server(directory)
-                own = {port for member in self.cluster.members for port in member.ports}
-                route_links(
-                    toxiproxy,
-                    [self],
-                    lambda count: sorted(set(free_ports(count + len(own))) - own)[:count],
-                    round_trip_ms,
-                )
+                route_links(toxiproxy, [self], round_trip_ms)
             self.cluster.start_all()
             self.cluster.wait_ready()
             if "upgrade" in wanted:
@@ -460,14 +454,12 @@ def local_settings(wanted: frozenset[Ability]) -> dict[str, Any]:
     return settings
 
 
-def route_links(
-    url: str, clusters: Sequence[LocalCluster], ports: Callable[[int], list[int]], round_trip_ms: int
-) -> Mesh:
+def route_links(url: str, clusters: Sequence[LocalCluster], round_trip_ms: int) -> Mesh:
     """Put a proxy on every link between the nodes of ``clusters``, and from clients to them, before they start."""
     members = [member for local in clusters for member in local.cluster.members]
     peers = {member.node_id: f"{LOOPBACK}:{member.peer_port}" for member in members}
     clients = {member.node_id: f"{LOOPBACK}:{member.client_port}" for member in members}
-    mesh = Mesh(url, peers, clients, ports=ports(len(members) ** 2))
+    mesh = Mesh(url, peers, clients)
     for local in clusters:
         local.mesh = mesh
         local.addresses = [mesh.clients[name] for name in local.names]

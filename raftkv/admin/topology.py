@@ -9,9 +9,10 @@ import os
 import secrets
 import socket
 import subprocess
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
+from functools import cache
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Final
 
@@ -154,9 +155,25 @@ def free_ports(count: int, among: Iterable[int] | None = None) -> list[int]:
     """Return distinct free ports outside the ephemeral range.
 
     An outgoing connection could take an ephemeral port while a node restarts. ``among`` gives distinct candidates in
-    order of preference; the default is :func:`shuffled_ports`.
+    order of preference; the default is :func:`next_ports`.
     """
-    return list(islice(filter(_is_free, shuffled_ports() if among is None else among), count))
+    return list(islice(filter(_is_free, next_ports() if among is None else among), count))
+
+
+def next_ports() -> Iterator[int]:
+    """Return :func:`shuffled_ports`, starting where this process left off.
+
+    So a port is reused as late as possible: one that is free now may belong to a node that has yet to start or restart.
+    """
+    ports, count = _rotation(os.getpid(), os.environ.get("FREE_PORT_SHARE"))
+    return islice(ports, count)
+
+
+@cache
+def _rotation(_pid: int, _share: str | None) -> tuple[Iterator[int], int]:
+    """The arguments give a forked process, and another share, an order of their own."""
+    ports = shuffled_ports()
+    return cycle(ports), len(ports)
 
 
 def shuffled_ports() -> list[int]:

@@ -207,3 +207,9 @@ def test_parallel_runs_can_take_their_free_ports_from_separate_shares(monkeypatc
         shares.append(shuffled_ports())
         assert set(free_ports(20)) <= set(shares[-1])
     assert sorted(port for share in shares for port in share) == list(FREE_PORTS)
+
+
+def test_a_free_port_is_not_returned_again_before_its_server_has_started(monkeypatch):
+    monkeypatch.setenv("FREE_PORT_SHARE", "0/100")
+    ports = [port for _ in range(100) for port in free_ports(1)]
+    assert len(set(ports)) == 100
