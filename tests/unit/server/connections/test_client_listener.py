@@ -39,7 +39,7 @@ def run(scenario, **settings):
     """Run ``scenario(listener, connect)`` with a listener on a free port."""
 
     async def main():
-        progress = Progress(time.monotonic)
+        progress = Progress(lambda: 0.0)  # once time has passed, the reply also has a rate
         progress.begin("snapshot")
         progress.update(1 << 20, 2 << 20)
         [port] = free_ports(1)
