@@ -41,6 +41,11 @@ def test_simulator_profiles_find_no_violation(profile, seed):
     assert result.faults
 
 
+def test_members_that_have_all_abandoned_each_other_converge():
+    result = run(Plan(1, "churn", engine=EVENTUAL))
+    assert not result.violation, result.violation
+
+
 @pytest.mark.parametrize("profile", ["storm", *map(in_soak, ["partitions", "crashes", "clocks"])])
 def test_the_same_seed_gives_the_same_trace(profile):
     plan = Plan(5, profile, engine=EVENTUAL)

@@ -386,13 +386,26 @@ class _Run:
         )  # later than any skewed clock, so no timestamp is refused and all nodes see the same keys as expired
         # A full sync sends one tiny chunk per step, and each member may have to merge one from each of the others.
         full_sync_s = self.counted / world.limits.chunk_cells * STEP_S
-        within_s = DRAIN_S + len(world.names) ** 2 * full_sync_s
+        abandoned: set[tuple[str, str]] = set()
         while not self._has_converged():
+            # The return of an abandoned member forces another full sync, which is sent and then merged. Each pair of
+            # members gets that time only once, so members that keep abandoning each other still miss the deadline.
+            abandoned |= self._abandoned()
+            within_s = DRAIN_S + (len(world.names) ** 2 + 2 * len(abandoned)) * full_sync_s
             if world.now - healed > within_s:
                 raise Violation("differ", f"members differ {within_s:.0f} s after all links were healed")
             world.settle(0.5)
         self.result.recovery_s = world.now - healed
         self._final_check()
+
+    def _abandoned(self) -> set[tuple[str, str]]:
+        """Return the pairs of members of which the first has stopped keeping tombstones for the second."""
+        return {
+            (name, other)
+            for name, member in self.world.members.items()
+            for other, presence in member.exchange.retention.members.items()
+            if presence.stage == "abandoned"
+        }
 
     def _has_converged(self) -> bool:
         members = self.world.members.values()
