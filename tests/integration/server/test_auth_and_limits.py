@@ -324,9 +324,10 @@ class TestLimits:
 
     def test_an_idle_client_is_closed(self, guarded, port):
         with _login(port) as admin, _login(port) as idle, _login(port) as busy:
+            started = time.monotonic()
+            assert idle.do("PING") == PONG  # its idle time starts here
             assert admin.do("CONFIG", "SET", "timeout", 1) == OK
             try:
-                started = time.monotonic()
                 idle.socket.settimeout(0.2)
                 while time.monotonic() - started < 10:
                     assert busy.do("PING") == PONG
