@@ -62,6 +62,12 @@ class Node(sim.Node):
                 return bool(records)
         return self.store.receive(operation)
 
+    def resolve_lifetimes(self, slowest_ms):
+        """Log the operations for keys whose values were created concurrently, and return their number."""
+        found = self.store.resolve_lifetimes({}, slowest_ms, 1 << 30)
+        self.on_operations(found)
+        return len(found)
+
     partial = False
 
     def copy_stripes(self, other, stripes=range(STRIPES)):

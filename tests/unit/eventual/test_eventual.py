@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from random import Random
 
 import pytest
@@ -58,10 +59,14 @@ commands = st.one_of(
 )
 
 
-def assert_converged(nodes):
+def remove_skew(nodes):
     nodes[0].wall.ms += 3000  # later than any clock was
     for node in nodes:
         node.skew_ms = 0
+
+
+def assert_converged(nodes):
+    remove_skew(nodes)
     contents = [node.content() for node in nodes]
     assert all(content == contents[0] for content in contents)
     assert len({tuple(node.digests()) for node in nodes}) == 1
@@ -134,7 +139,7 @@ steps = st.lists(
 )
 
 
-def play(nodes, wall, events):
+def play(nodes, events):
     for at, what in events:
         node = nodes[at]
         match what:
@@ -143,39 +148,57 @@ def play(nodes, wall, events):
             case ("copy", other):
                 node.copy_stripes(nodes[other])
             case ("wait", ms):
-                wall.ms += ms
+                node.wall.ms += ms
             case _:
                 node.run(*what)
 
 
-def settle(nodes):
-    """Merge the full state of every node into every other node."""
+def settle(nodes, deliver):
+    """Deliver everything. Skewed clocks can disagree on whether a concurrent value has expired, so the nodes also
+    exchange their decisions: first with the skew, and then without it.
+    """
     for _ in range(3):
-        for node in nodes:
-            for other in nodes:
-                if node is not other:
-                    node.copy_stripes(other)
+        for node, other in permutations(nodes, 2):
+            deliver(node, other)
+    resolve(nodes, deliver)
+    remove_skew(nodes)
+    resolve(nodes, deliver)
+
+
+def resolve(nodes, deliver):
+    slowest_ms = min(node.store.clock.now_ms for node in nodes)
+    while sum(node.resolve_lifetimes(slowest_ms) for node in nodes):
+        for node, other in permutations(nodes, 2):
+            deliver(node, other)
+
+
+def skewed_nodes():
+    wall = WallClock()
+    return [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
+
+
+@pytest.mark.parametrize("deliver", [Node.copy_stripes, Node.replicate_from], ids=["states", "operations"])
+def test_replicas_converge_if_a_value_has_expired_on_the_fastest_clock_only(deliver):
+    nodes = skewed_nodes()
+    play(nodes, [(0, ("HSET", "a", "x", "1")), (1, ("SET", "a", "x", "EX", "5")), (0, ("wait", 1))])
+    settle(nodes, deliver)
+    assert_converged(nodes)
 
 
 @pytest.mark.extended
 @for_all(steps, examples=35, soak=scaled(150))
 def test_replicas_converge(happens):
-    wall = WallClock()
-    nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
+    nodes = skewed_nodes()
     for node in nodes:
         node.partial = any(what[0] == "copy" for _, what in happens)
-    play(nodes, wall, happens)
-    settle(nodes)
+    play(nodes, happens)
+    settle(nodes, Node.copy_stripes)
     assert_converged(nodes)
 
 
 @for_all(steps, examples=35, soak=scaled(150))
 def test_replicas_converge_by_operations_alone(happens):
-    wall = WallClock()
-    nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
-    play(nodes, wall, [happen for happen in happens if happen[1][0] != "copy"])
-    for _ in range(2):
-        for node in nodes:
-            for other in nodes:
-                node.replicate_from(other)
+    nodes = skewed_nodes()
+    play(nodes, [happen for happen in happens if happen[1][0] != "copy"])
+    settle(nodes, Node.replicate_from)
     assert_converged(nodes)
