@@ -202,11 +202,7 @@ def test_a_failed_copy_leaves_the_original_whole(kind, allocation_hooks):
     assert contents(value) == contents(model)
 
 
-@pytest.mark.parametrize("kind", MODELS)
-@pytest.mark.parametrize("size", [10, 200, 3000])
-def test_memory_is_what_was_allocated_and_all_is_freed(kind, size):
-    calls = Calls(size)
-    items = calls.fill(kind, size)
+def _freed_and_reported(kind, items):
     gc.collect()
     tracemalloc.start()
     try:
@@ -214,9 +210,17 @@ def test_memory_is_what_was_allocated_and_all_is_freed(kind, size):
         reported = value.memory(0)
         before = tracemalloc.get_traced_memory()[0]
         del value
-        freed = before - tracemalloc.get_traced_memory()[0]
+        return before - tracemalloc.get_traced_memory()[0], reported
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("size", [10, 200, 3000])
+def test_memory_is_what_was_allocated_and_all_is_freed(kind, size):
+    items = Calls(size).fill(kind, size)
+    # The median of three, because tracemalloc also counts what other threads allocate between two readings.
+    freed, reported = sorted(_freed_and_reported(kind, items) for _ in range(3))[1]
     assert 0.9 * freed <= reported <= 1.1 * freed + 128
 
 
