@@ -106,7 +106,8 @@ class Link:
     def __init__(self, name: str, connected: socket.socket, position: Position, acknowledged: int) -> None:
         self._name, self._socket = name, connected
         self._sync_reader = SyncReader(self._receive)
-        self._arrived: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        # Not a SimpleQueue: its get() waits forever if a signal wakes it and the timeout passes before it waits again.
+        self._arrived: queue.Queue[bytes] = queue.Queue()
         self._arrived_bytes = self._taken_bytes = 0
         self.error: LinkError | None = None
         """The error that broke the link, if any."""

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import signal
+import socket
+import threading
+import time
 from itertools import pairwise
 from unittest.mock import Mock
 
@@ -13,7 +17,7 @@ from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.migration.aof_loader import AofLoader
 from raftkv.migration.live.lag import Lag
-from raftkv.migration.live.link import Position, Stream
+from raftkv.migration.live.link import Link, Position, Stream
 from raftkv.migration.live.remote import Remote
 from raftkv.migration.live.sentinel import FailoverWatch
 from raftkv.migration.live.sync_reader import SyncReader
@@ -203,3 +207,24 @@ def test_a_replica_that_leaves_under_sentinel_may_have_been_promoted(monitored, 
     watch.monitored = monitored
     assert not watch.suspicion({"role": "master", "slave0": f"ip=::1,port={port},state=online,offset=7,lag=0"}, 0)
     assert [bool(watch.suspicion({"role": "master"} | info, now)) for now, info in later] == suspected
+
+
+def test_a_wait_for_the_stream_ends_although_a_signal_is_handled_after_its_deadline():
+    ours, theirs = socket.socketpair()
+    theirs.sendall(b"+CONTINUE\r\n")
+    link = Link("redis", ours, Position("history", 0), 0)
+    link.listen()
+    assert link.take(0) == b""
+    interrupt = threading.Timer(0.05, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
+    next_ping = threading.Timer(10, theirs.sendall, [encode_commands([[b"PING"]])])
+    usual = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.2))
+    with ours, theirs:
+        interrupt.start()
+        next_ping.start()
+        try:
+            assert link.take(0.2) == b""
+        finally:
+            next_ping.cancel()
+            interrupt.join()
+            signal.signal(signal.SIGUSR1, usual)
+            link.close()
