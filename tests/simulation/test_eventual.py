@@ -44,6 +44,7 @@ def test_simulator_profiles_find_no_violation(profile, seed):
 def test_members_that_have_all_abandoned_each_other_converge():
     result = run(Plan(1, "churn", engine=EVENTUAL))
     assert not result.violation, result.violation
+    assert sum("has abandoned" in note for note in result.notes) == result.nodes * (result.nodes - 1)
 
 
 @pytest.mark.parametrize("profile", ["storm", *map(in_soak, ["partitions", "crashes", "clocks"])])

@@ -390,7 +390,9 @@ class _Run:
         while not self._has_converged():
             # The return of an abandoned member forces another full sync, which is sent and then merged. Each pair of
             # members gets that time only once, so members that keep abandoning each other still miss the deadline.
-            abandoned |= self._abandoned()
+            for name, other in sorted(self._abandoned() - abandoned):
+                abandoned.add((name, other))
+                self._note(f"{name} has abandoned {other}")
             within_s = DRAIN_S + (len(world.names) ** 2 + 2 * len(abandoned)) * full_sync_s
             if world.now - healed > within_s:
                 raise Violation("differ", f"members differ {within_s:.0f} s after all links were healed")
