@@ -193,6 +193,8 @@ class Client:
     """The client's subscriptions, indexed by :class:`SubscriptionType`, oldest first; None until it subscribes."""
     published_index: int = 0
     """The log index of the client's last transaction that published a message."""
+    has_direct_messages: bool = False
+    """Whether it has published outside the log since its last other command, which a log entry could overtake."""
     tracking: TrackingOptions | None = None
     """The client-side caching options; None when CLIENT TRACKING is off."""
     is_monitor: bool = False

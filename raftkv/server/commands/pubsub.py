@@ -72,7 +72,7 @@ _declare("S", SHARD, "7.0.0", "these sharded channels", "shardchannel")
     complexity="O(N+M) with N the number of receivers and M that of patterns",
 )
 def publish(context: ServerContext, argv: Argv) -> Reply:
-    return context.node.pubsub.publish(CHANNEL, argv[1], argv[2], context.client.published_index)
+    return _publish(context, CHANNEL, argv)
 
 
 @_pubsub_command(
@@ -87,7 +87,15 @@ def publish(context: ServerContext, argv: Argv) -> Reply:
     complexity="O(N) with N the number of receivers",
 )
 def spublish(context: ServerContext, argv: Argv) -> Reply:
-    return context.node.pubsub.publish(SHARD, argv[1], argv[2], context.client.published_index)
+    return _publish(context, SHARD, argv)
+
+
+def _publish(context: ServerContext, kind: SubscriptionType, argv: Argv) -> int:
+    client, node = context.client, context.node
+    receivers = node.pubsub.publish(kind, argv[1], argv[2], client.published_index)
+    if receivers and (kind == SHARD or node.machine.shards.number is None):  # otherwise the reply waits for the message
+        client.has_direct_messages = True
+    return receivers
 
 
 def _channels(context: ServerContext, argv: Argv, kind: SubscriptionType) -> Reply:

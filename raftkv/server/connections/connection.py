@@ -397,9 +397,10 @@ class Connection(asyncio.Protocol):
 
     def _on_backlog_empty(self) -> None:
         """Choose the connection's next state, now that every parsed command has started."""
-        parser = self.parser
-        # The proxy takes the keys to track from parsed commands.
-        idle = FAST if self.fast_path and not (self.is_tracked_by_proxy or parser.buffered) else READY
+        parser, client = self.parser, self.client
+        # The proxy takes the keys to track from parsed commands, and only those wait for the client's messages.
+        needs_parsing = self.is_tracked_by_proxy or (client.has_direct_messages and not client.eventual)
+        idle = FAST if self.fast_path and not (needs_parsing or parser.buffered) else READY
         if self._unread and not self.replies:
             data, self._unread, self.state = bytes(self._unread), bytearray(), idle
             self._start(data)

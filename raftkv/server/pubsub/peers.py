@@ -188,6 +188,13 @@ class PeerSubscriptions:
         """
         self._update(peers, SubscriptionUpdate([], after=after), done)
 
+    def with_unconfirmed_messages(self) -> list[str]:
+        return [
+            peer
+            for peer, sent in self._unconfirmed.items()
+            if peer in self._linked and (sent.channels or sent.overflow)
+        ]
+
     def _update(self, peers: Iterable[str], update: SubscriptionUpdate, on_acked: Callable[[], None] | None) -> None:
         reachable = [peer for peer in peers if self._links.can_send(peer, CHANNELS_MARK)]
         update.number = 0 if on_acked is None else self._acks.number + 1
