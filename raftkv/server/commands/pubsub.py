@@ -95,6 +95,8 @@ def _publish(context: ServerContext, kind: SubscriptionType, argv: Argv) -> int:
     receivers = node.pubsub.publish(kind, argv[1], argv[2], client.published_index)
     if receivers and (kind == SHARD or node.machine.shards.number is None):  # otherwise the reply waits for the message
         client.has_direct_messages = True
+        if client.is_relayed and not client.eventual:  # the publisher's next command may come on another connection
+            node.pubsub.wait_for_direct_messages(client)
     return receivers
 
 

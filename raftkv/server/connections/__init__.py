@@ -28,7 +28,6 @@ from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReade
 from raftkv.server.connections.listener import ClientListener
 from raftkv.server.connections.once import exec_once, exec_once_across_slots
 from raftkv.server.connections.pop_batches import has_hooks
-from raftkv.server.connections.publishing import wait_for_direct_messages
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import Relay, connect_as, identity_of, relay_of
 from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline
@@ -85,6 +84,5 @@ __all__ = [
     "spans_slots",
     "transact",
     "transaction_of",
-    "wait_for_direct_messages",
     "watch_across_slots",
 ]

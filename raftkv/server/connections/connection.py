@@ -547,7 +547,7 @@ class Connection(asyncio.Protocol):
         self._enable_batching()
 
     def _withhold_output(self) -> Callable[[], None]:
-        part = self.output.withhold()
+        part, self.fast_path = self.output.withhold(), False
 
         def release() -> None:
             with contain("reply", self.close):

@@ -65,7 +65,7 @@ from raftkv.server.connections.connection import PENDING, Connection, Resolution
 from raftkv.server.connections.once import exec_once
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.pop_batches import row_at, submit_row
-from raftkv.server.connections.publishing import publish, publish_all, wait_for_direct_messages
+from raftkv.server.connections.publishing import publish, publish_all
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_queue import PendingPipeline
 from raftkv.server.connections.script_kill import kill_script
@@ -228,8 +228,8 @@ class Dispatcher:
                 return
             resolved = resolve(commands[at]) if at or first is None else first
             if self.client.has_direct_messages and self._may_overtake_messages(commands[at]):
-                wait_for_direct_messages(self.connection)
-            if self.connection.output.withheld and not self._may_follow_subscribe(commands[at]):
+                self.node.pubsub.wait_for_direct_messages(self.client)
+            if self.connection.output.withheld and not self._may_follow_withheld(commands[at]):
                 consumed = 0
             elif not isinstance(resolved, ResolvedCommand):
                 consumed = self._reject(commands[at], None, resolved)
@@ -257,9 +257,10 @@ class Dispatcher:
         """Any command may begin a batch or a transaction that enters the log, unless its database is eventual."""
         return not (self.client.eventual or argv[0].upper().endswith(b"PUBLISH"))
 
-    def _may_follow_subscribe(self, argv: Argv) -> bool:
+    def _may_follow_withheld(self, argv: Argv) -> bool:
         """Return whether a command may start before the connection's subscriptions or messages are confirmed."""
-        return argv[0].upper().endswith(b"SUBSCRIBE") and len(self.connection.output.withheld) < _UNCONFIRMED_MAX
+        family = b"PUBLISH" if self.client.socket_state.last_command in {"PUBLISH", "SPUBLISH"} else b"SUBSCRIBE"
+        return argv[0].upper().endswith(family) and len(self.connection.output.withheld) < _UNCONFIRMED_MAX
 
     # ------------------------------------------------------------ admit
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:

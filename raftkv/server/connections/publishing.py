@@ -1,4 +1,4 @@
-"""Runs a pipeline of PUBLISH commands without dispatching each one, and keeps later commands from overtaking them.
+"""Runs a pipeline of PUBLISH commands without dispatching each one.
 
 PUBLISH changes nothing that admission or routing depend on. So once one is admitted, the next needs only its ACL check.
 In a sharded cluster, the replies wait until the messages have arrived.
@@ -77,14 +77,3 @@ def publish(connection: Connection, resolved: ResolvedCommand) -> Reply | Awaita
         return receivers
 
     return reply()
-
-
-def wait_for_direct_messages(connection: Connection) -> None:
-    """Hold back the client's output and next commands until the other nodes have its messages.
-
-    A log entry reaches them through the leader, and its messages could otherwise arrive first.
-    """
-    client, peers = connection.client, connection.node.pubsub.peers
-    client.has_direct_messages = False
-    if awaited := peers.with_unconfirmed_messages():
-        peers.when_received(awaited, 0, client.withhold_output())

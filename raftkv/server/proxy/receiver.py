@@ -44,7 +44,6 @@ from raftkv.server.connections import (
     exec_once,
     relay_of,
     run_blocking,
-    wait_for_direct_messages,
 )
 from raftkv.server.proxy.context import (
     FRAME_MARK,
@@ -157,8 +156,6 @@ class UpstreamReceiver(Dispatcher):
             value = Raw(encode_failure(value))
         elif before:
             value = Raw(before + encode(value, self.client.proto))
-        if self.client.has_direct_messages:  # the publisher's next command may come on another connection
-            wait_for_direct_messages(self.connection)
         super().finish(resolved, started, value)
 
     def on_closed(self) -> None:

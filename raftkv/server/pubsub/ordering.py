@@ -4,7 +4,7 @@ A PUBLISH inside MULTI is delivered when a node applies the transaction. A plain
 nodes, so it can overtake a transaction that the same client sent earlier. The plain message therefore carries the log
 index of that transaction. A receiving node holds the message until it has applied that index.
 A later entry can overtake a plain message too, so the client's next other command waits until the message has arrived
-(:mod:`raftkv.server.connections.publishing`).
+(:meth:`raftkv.server.pubsub.PubSub.wait_for_direct_messages`).
 
 In a sharded cluster, the next message may come from any shard. So the leader tells the node that index before the
 transaction gets its reply (:mod:`.relay`), and the node then holds all direct messages until it has applied it.

@@ -233,6 +233,15 @@ class PubSub(Component):
         """
         return self._deliver_after(kind, channel, message, after) + self.peers.publish(kind, channel, message, after)
 
+    def wait_for_direct_messages(self, client: Client) -> None:
+        """Hold back a client's output and next commands until the peers have its messages.
+
+        A log entry reaches them through the leader, and its messages could otherwise arrive first.
+        """
+        client.has_direct_messages = False
+        if awaited := self.peers.with_unconfirmed_messages():
+            self.peers.when_received(awaited, 0, client.withhold_output())
+
     def receivers(self, kind: SubscriptionType, channel: bytes) -> int:
         """Return the number of clients in the cluster that would receive a message on this channel."""
         return self._local_receivers(kind, channel) + sum(

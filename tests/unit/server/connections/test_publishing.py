@@ -62,3 +62,27 @@ def test_messages_behind_a_confirmation_do_not_get_their_reader_disconnected(tmp
         assert received // len(message) == 10
 
     asyncio.run(check())
+
+
+@pytest.mark.parametrize("prefix", ["", "S"])
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_only_messages_follow_those_that_a_peer_has_not_confirmed(tmp_path, prefix, is_relayed):
+    """A relayed client, such as the HTTP API, may go on with another connection, so its replies wait too."""
+
+    async def check():
+        host, confirmations = Host(tmp_path), []
+        publisher, subscriber = host.connect(), host.connect()
+        subscriber.connection.context.may_block, publisher.client.is_relayed = False, is_relayed
+        subscriber.send(f"{prefix}SUBSCRIBE a")
+        host.pubsub.peers.with_unconfirmed_messages = lambda: ["n2"]
+        host.pubsub.peers.when_received = lambda _peers, _after, done: confirmations.append(done)
+        replies = publisher.send(*[f"{prefix}PUBLISH a m"] * 3) + publisher.send("SET k v")
+        await asyncio.sleep(0)
+        assert (replies, subscriber.read().count(b"message")) == (b"" if is_relayed else b":1\r\n" * 3, 3)
+        assert not host.requests
+        for confirm in confirmations:
+            confirm()
+        await asyncio.sleep(0)
+        assert (replies + publisher.read(), len(host.requests)) == (b":1\r\n" * 3, 1)
+
+    asyncio.run(check())
