@@ -206,6 +206,8 @@ def test_a_sharded_cluster_is_restored_with_whole_transactions(store, make_shard
         opened = time.time()
         run("backup", "-p", sharded[1].ports[0], "-o", store.url("by hand"), "--recipient", new_key(key))
         wait_backed_up(*sharded.shards, after=wait_backed_up(*sharded.shards, after=opened))
+        # Chosen now, because a later backup may hold exactly the state at the time `during`.
+        backup = [item for item in scheduled(prefix) if item["sharded"]][-1]
         bank.wait_for_transfers()
         during = moment()
         bank.wait_for_transfers()
@@ -217,7 +219,6 @@ def test_a_sharded_cluster_is_restored_with_whole_transactions(store, make_shard
     assert "verified" in run("backup", "verify", store.url("by hand") + "/", "--identity", key)
     assert "pass --shard" in run("restore", prefix, "--data", tmp_path / "none", code=2)
     assert restored(prefix, tmp_path / "one", "--to-time", unsharded) == {"account0": b"unsharded"}
-    backup = [item for item in scheduled(prefix) if item["sharded"]][-1]
     assert len(backup["indexes"]) == 2
     logs = [f"{row['path']}@{during}" for row in json.loads(run("archive", "ls", prefix, "--json"))]
     run("backup", "combine", "-o", store.url("combined/noon"), *logs)
