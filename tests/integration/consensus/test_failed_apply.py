@@ -196,19 +196,20 @@ def test_archives_and_stopped_nodes_honour_an_abort(buggy, tmp_path):
     cluster = buggy(nodes=1, archive_dir=archive, archive_file_s=1)
     db = client(cluster, 0)
     db.set("before", 1)
-    failed = int(cluster.status(0)["last_index"]) + 1
     assert is_internal(run_between_increments(db, "bug:during:raise")[1])
     db.set("after", 1)
     digest = cluster.wait_converged()
-    wait_until(lambda: db.info("persistence")["archive_index"] >= failed + 2, "the archive")
+    last = cluster.applied(0)
+    wait_until(lambda: db.info("persistence")["archive_index"] >= last, "the archive")
     cluster.stop(0)
     data = cluster.members[0].data
     for snapshot in (data / "snapshots").iterdir():
         snapshot.unlink()
+    rows = [*map(json.loads, FORKS.run("wal", "dump", str(data), "--json").stdout.splitlines())]
+    (failed,) = (row["index"] for row in rows if "bug:during:raise" in str(row.get("groups")))
 
     # This process does not have the bug, so only the abort record stops it from applying the command.
     assert load_point(str(data)).machine.digest()[0] == from_archive(str(archive)).machine.digest()[0] == digest
     between = from_archive(str(archive), RestoreTarget(index=failed)).databases[0]
     assert (int(between.get(b"n")), between.get(b"bug:during:raise")) == (2, None)
-    rows = map(json.loads, FORKS.run("wal", "dump", str(data), "--json").stdout.splitlines())
     assert [row["aborted_index"] for row in rows if row.get("entry") == "abort"] == [failed]
