@@ -112,12 +112,12 @@ def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(m
         for turn in range(48):
             assert connection.request("SET", f"key{turn % 2}", value) == "OK"
         assert connection.request("SET", "key0", blob(64 * MIB // divisor)) == "OK"
+        connection.request("SET", "small", 1)  # the large write's copies are freed only after its reply
         grown = resident_bytes(cluster, leader) - before
     record_property("leader_grew_mib", grown // MIB)
     state = 64 * MIB + 8 * MIB
-    # Allow for the follower's send buffer, the newest entries and the write in progress. Buffering everything would
-    # take 448 MiB.
-    assert grown < (state + LINK_BYTES + 64 * MIB + 64 * MIB) // divisor, f"{grown / MIB:.0f} MiB"
+    # Allow for the follower's send buffer and the newest entries. Buffering everything would take 448 MiB.
+    assert grown < (state + LINK_BYTES + 64 * MIB) // divisor, f"{grown / MIB:.0f} MiB"
     assert leadership(cluster, leader) == leadership_before
     cluster.resume(stopped)
     cluster.wait_converged(90)
