@@ -91,12 +91,10 @@ def spublish(context: ServerContext, argv: Argv) -> Reply:
 
 
 def _publish(context: ServerContext, kind: SubscriptionType, argv: Argv) -> int:
-    client, node = context.client, context.node
-    receivers = node.pubsub.publish(kind, argv[1], argv[2], client.published_index)
-    if receivers and (kind == SHARD or node.machine.shards.number is None):  # otherwise the reply waits for the message
-        client.has_direct_messages = True
-        if client.is_relayed and not client.eventual:  # the publisher's next command may come on another connection
-            node.pubsub.wait_for_direct_messages(client)
+    client, relay = context.client, context.node.relay
+    receivers = relay.publish(client, kind, argv[1], argv[2])
+    if relay.delays_reply(client):
+        relay.when_reply_may_leave(client, client.withhold_output())
     return receivers
 
 

@@ -398,7 +398,7 @@ class Connection(asyncio.Protocol):
     def _on_backlog_empty(self) -> None:
         """Choose the connection's next state, now that every parsed command has started."""
         parser, client = self.parser, self.client
-        # The proxy takes the keys to track from parsed commands, and only those wait for the client's messages.
+        # The fast path neither shows the proxy the keys to track, nor waits for the client's messages to arrive.
         needs_parsing = self.is_tracked_by_proxy or (client.has_direct_messages and not client.eventual)
         idle = FAST if self.fast_path and not (needs_parsing or parser.buffered) else READY
         if self._unread and not self.replies:

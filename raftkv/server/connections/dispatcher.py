@@ -65,7 +65,7 @@ from raftkv.server.connections.connection import PENDING, Connection, Resolution
 from raftkv.server.connections.once import exec_once
 from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.pop_batches import row_at, submit_row
-from raftkv.server.connections.publishing import publish, publish_all
+from raftkv.server.connections.publishing import publish_all
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_queue import PendingPipeline
 from raftkv.server.connections.script_kill import kill_script
@@ -89,9 +89,8 @@ _SPECIAL: Final[dict[str, Special]] = {
     "RAFT.SESSION OPEN": session_open,
     SESSION_RUN: session_run,
     ONCE: exec_once,
-    "PUBLISH": publish,
 }
-"""Commands that the connection runs with a handler of its own, because they wait for the Raft log or for other nodes."""
+"""Commands that the connection runs with a handler of its own, because they wait for the Raft log."""
 
 
 class Dispatcher:
@@ -259,8 +258,10 @@ class Dispatcher:
 
     def _may_follow_withheld(self, argv: Argv) -> bool:
         """Return whether a command may start before the connection's subscriptions or messages are confirmed."""
-        family = b"PUBLISH" if self.client.socket_state.last_command in {"PUBLISH", "SPUBLISH"} else b"SUBSCRIBE"
-        return argv[0].upper().endswith(family) and len(self.connection.output.withheld) < _UNCONFIRMED_MAX
+        name, last = argv[0].upper(), self.client.socket_state.last_command
+        # Only messages of the same kind take the same path, and so stay in order.
+        is_alike = name.decode("latin-1") == last if last in {"PUBLISH", "SPUBLISH"} else name.endswith(b"SUBSCRIBE")
+        return is_alike and len(self.connection.output.withheld) < _UNCONFIRMED_MAX
 
     # ------------------------------------------------------------ admit
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:

@@ -1,19 +1,16 @@
 """Runs a pipeline of PUBLISH commands without dispatching each one.
 
 PUBLISH changes nothing that admission or routing depend on. So once one is admitted, the next needs only its ACL check.
-In a sharded cluster, the replies wait until the messages have arrived.
+If the replies must wait until the messages have arrived, they wait together.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import Argv
-from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import ResolvedCommand
+from raftkv.server.client_state import CHANNEL, ResolvedCommand
 from raftkv.server.connections.admission import admit_following
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.reply_queue import PendingPipeline
@@ -30,7 +27,7 @@ def publish_all(connection: Connection, first: ResolvedCommand, commands: list[A
     client, node, replies = connection.client, connection.node, connection.replies
     if not connection.fast_path or (replies and replies.kind != _PUBLISHED) or node.routing.slow_path_only:
         return 0
-    command, name, account = first.command, first.argv[0], node.account
+    command, name, account, relay = first.command, first.argv[0], node.account, node.relay
     client.socket_state.last_command = command.full_name
     names, at, counts = (name,), start, bytearray()
     while at < len(commands) and connection.state is RUNNING:
@@ -44,7 +41,7 @@ def publish_all(connection: Connection, first: ResolvedCommand, commands: list[A
         at += 1
         started = account.monotonic()
         try:
-            receivers = command.function(connection.context, argv)
+            receivers = relay.publish(client, CHANNEL, argv[1], argv[2])
         except Exception as error:  # noqa: BLE001 -- ends this connection only
             if replies or counts:  # an error reply would overtake those
                 connection.abandon("command", error)
@@ -53,27 +50,12 @@ def publish_all(connection: Connection, first: ResolvedCommand, commands: list[A
             break
         if not account.record_unseen(names, 0, started):
             account.record_command(ResolvedCommand(command, argv), started, receivers, client)
-        if replies or node.relay.is_due:
+        if replies or relay.delays_reply(client):
             counts += b":%d\r\n" % receivers
         else:
             connection.output.write(b":%d\r\n" % receivers)
     if counts:
         replies.kind = _PUBLISHED
         replies.append(request := PendingPipeline(replies, [], 0, b"", None))
-        node.relay.when_received(partial(request.complete, [bytes(counts)]))
+        relay.when_reply_may_leave(client, partial(request.complete, [bytes(counts)]))
     return at - start
-
-
-def publish(connection: Connection, resolved: ResolvedCommand) -> Reply | Awaitable[Reply]:
-    """Handle a PUBLISH that is dispatched."""
-    receivers: Reply = connection.context.run(resolved.command, resolved.argv)
-    if not connection.node.relay.is_due:
-        return receivers
-    received = asyncio.Event()
-    connection.node.relay.when_received(received.set)
-
-    async def reply() -> Reply:
-        await received.wait()
-        return receivers
-
-    return reply()

@@ -9,14 +9,14 @@ subscribers have its messages, which no later message can then overtake.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
-from raftkv.server.client_state import CHANNEL
+from raftkv.server.client_state import CHANNEL, SHARD, Client, SubscriptionType
 from raftkv.server.pubsub.acks import Acks
 from raftkv.server.pubsub.service import PubSub
 from raftkv.server.pubsub.shard_links import ShardLinks
@@ -71,6 +71,23 @@ class ShardRelay:
         self.is_due = False
         """Whether a reply of this turn of the event loop must wait for :meth:`when_received`."""
         shards.register(PUBLISH, self._receive)
+
+    def publish(self, client: Client, kind: SubscriptionType, channel: bytes, message: bytes) -> int:
+        """Publish a client's message outside the log, and return the number of receivers. Then ask :meth:`delays_reply`."""
+        receivers = self._pubsub.publish(kind, channel, message, client.published_index)
+        if receivers and (kind == SHARD or self._state.number is None):  # otherwise the reply waits for the message
+            client.has_direct_messages = True
+        return receivers
+
+    def delays_reply(self, client: Client) -> bool:
+        """Return whether the reply to a client that has just published must wait for :meth:`when_reply_may_leave`."""
+        return self.is_due or _may_change_connection(client)
+
+    def when_reply_may_leave(self, client: Client, done: Callable[[], None]) -> None:
+        peers = []
+        if _may_change_connection(client):
+            peers, client.has_direct_messages = self._pubsub.peers.with_unconfirmed_messages(), False
+        self.when_received(done, peers)
 
     def relay(self, channel: bytes, message: bytes, is_logged: bool) -> None:
         """Queue a message for the other shards. ``is_logged`` says whether a log entry has published it."""
@@ -129,8 +146,10 @@ class ShardRelay:
     def _end_turn(self) -> None:
         self._due_peers, self._due_shards, self.is_due = set(), set(), False
 
-    def when_received(self, done: Callable[[], None]) -> None:
-        """Call ``done`` once the messages of this turn of the event loop have reached all nodes with subscribers."""
+    def when_received(self, done: Callable[[], None], peers: Iterable[str] = ()) -> None:
+        """Call ``done`` once the messages of this turn of the event loop have reached all nodes with subscribers, and
+        ``peers`` have all earlier ones.
+        """
         left = 3
 
         def received() -> None:
@@ -139,7 +158,7 @@ class ShardRelay:
                 done()
 
         self._acks.expect([shard for shard in self._due_shards if self._is_sending(shard)], received)
-        self._pubsub.peers.when_received(self._due_peers, self._logged_index, received)
+        self._pubsub.peers.when_received(self._due_peers.union(peers), self._logged_index, received)
         self._pubsub.peers.call_later(0, received)  # so that it is never called at once
 
     def _is_sending(self, shard: int) -> bool:
@@ -177,3 +196,8 @@ class ShardRelay:
         receivers = sum(pubsub.publish_in_shard(CHANNEL, channel, message) for channel, message in messages)
         peers = {peer for channel in dict(messages) for peer in pubsub.peers.subscribed_to(CHANNEL, channel)}
         pubsub.peers.when_received(peers, 0, partial(done, receivers, None))
+
+
+def _may_change_connection(client: Client) -> bool:
+    """Return whether a log entry could overtake the client's messages from another connection, as over the HTTP API."""
+    return client.has_direct_messages and client.is_relayed and not client.eventual

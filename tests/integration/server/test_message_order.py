@@ -2,28 +2,45 @@
 
 from __future__ import annotations
 
+import json
+import time
 from contextlib import ExitStack
 from itertools import product
+from urllib.request import urlopen
 
 from chaos.patches import Patch
 from raftkv.admin.connection import Connection
 from raftkv.admin.resp import encode
 from raftkv.admin.topology import LOOPBACK
+from raftkv.protocol.typed import ErrorText
 from tests.injected.pubsub import delay_direct_messages
+from tests.ports import free_ports
 
+DELAY_S = 0.03
 SCRIPT = "EVAL", "return redis.call(unpack(ARGV))", 1, "c"
 LOGGED_WAYS = {
     "transaction": lambda *words: [("MULTI",), words, ("EXEC",)],
     "script": lambda *words: [(*SCRIPT, *words)],
     "script behind a read": lambda *words: [("GET", "c"), (*SCRIPT, *words)],
 }
+PLAIN_WAYS = (
+    lambda *words: [words],
+    lambda *words: [("MULTI",), ("UNSUBSCRIBE", "other"), words, ("EXEC",)],  # this keeps it out of the log
+)
 
 
-def with_slow_messages(make_sharded, shards):
+def with_slow_messages(make_sharded, shards, api_ports=()):
     sharded = make_sharded(0, nodes=3, proxy=True, fsync="no")
     for _ in range(shards):
-        sharded.prepare().patches = dict.fromkeys(range(3), Patch.of(delay_direct_messages, 0.03))
+        cluster = sharded.prepare()
+        cluster.patches = dict.fromkeys(range(3), Patch.of(delay_direct_messages, DELAY_S))
+    for place, port in enumerate(api_ports):
+        cluster.extra_env[place]["RAFTKV_API_LISTEN"] = f"{LOOPBACK}:{port}"
     sharded.start(shards)
+    with Connection(LOOPBACK, cluster.ports[cluster.leader()], timeout_s=20) as connection:
+        started = time.monotonic()
+        connection.request("SUBSCRIBE", "probe")
+        assert time.monotonic() - started >= DELAY_S
     return sharded
 
 
@@ -34,12 +51,14 @@ def assert_plain_message_comes_first(port, subscriber_ports, prefix):
         publisher, *subscribers = (stack.enter_context(Connection(LOOPBACK, at, timeout_s=20)) for at in ports)
         for subscriber in subscribers:
             subscriber.request(f"{prefix}SUBSCRIBE", "c")
-        for (name, way), is_pipelined in product(LOGGED_WAYS.items(), (False, True)):
-            commands = [(f"{prefix}PUBLISH", "c", "plain"), *way(f"{prefix}PUBLISH", "c", name)]
+        plain_ways = PLAIN_WAYS[:1] if prefix else PLAIN_WAYS  # the proxy refuses that transaction with SPUBLISH
+        for plain, (name, way), is_pipelined in product(plain_ways, LOGGED_WAYS.items(), (False, True)):
+            commands = [*plain(f"{prefix}PUBLISH", "c", "plain"), *way(f"{prefix}PUBLISH", "c", name)]
             for packet in [commands] if is_pipelined else [[words] for words in commands]:
                 publisher.send(b"".join(map(encode, packet)))
                 for _ in packet:
-                    publisher.read()
+                    reply = publisher.read()
+                    assert not isinstance(reply, ErrorText), reply
             for subscriber in subscribers:
                 assert [subscriber.read()[2], subscriber.read()[2]] == [b"plain", name.encode()]
 
@@ -54,3 +73,19 @@ def test_a_logged_message_does_not_overtake_a_plain_one_through_the_proxy(make_s
     sharded = with_slow_messages(make_sharded, 2)
     for ports, prefix in product(sharded.proxy_ports, ("", "S")):
         assert_plain_message_comes_first(ports[1], [*sharded.proxy_ports[0], *sharded.proxy_ports[1]], prefix)
+
+
+def test_a_logged_message_does_not_overtake_those_of_an_earlier_http_request(make_sharded):
+    api_ports = free_ports(3)
+    cluster = with_slow_messages(make_sharded, 1, api_ports)[0]
+    with ExitStack() as stack:
+        subscribers = [stack.enter_context(Connection(LOOPBACK, port, timeout_s=20)) for port in cluster.ports]
+        for subscriber, command in product(subscribers, ("SUBSCRIBE", "SSUBSCRIBE")):
+            subscriber.request(command, "c")
+        for place, command, count in product(range(3), ("PUBLISH", "SPUBLISH"), (1, 300)):
+            plain = [[command, "c", str(number)] for number in range(count)]
+            logged = [[*map(str, SCRIPT), command, "c", str(count)]]
+            for port, commands in (api_ports[place], plain), (api_ports[cluster.leader()], logged):
+                urlopen(f"http://{LOOPBACK}:{port}/commands", json.dumps({"commands": commands}).encode()).close()
+            for subscriber in subscribers:
+                assert [int(subscriber.read()[2]) for _ in range(count + 1)] == [*range(count + 1)]

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import hiredis
 import pytest
@@ -36,7 +37,7 @@ from raftkv.server.disk.move_hold import MoveHold
 from raftkv.server.disk.saves import SaveTracker
 from raftkv.server.disk.state import DiskStatus as DiskState
 from raftkv.server.memory import MemoryBudget
-from raftkv.server.pubsub import PeerSubscriptions, PubSub
+from raftkv.server.pubsub import PeerSubscriptions, PubSub, ShardRelay
 from raftkv.server.telemetry.counters import Statistics
 from raftkv.server.telemetry.process import ProcessUsage
 from raftkv.server.telemetry.slowlog import Slowlog
@@ -277,6 +278,7 @@ class FakeNode:
         self.access.up_to_date = True
         self.tier = SimpleNamespace(stats=TierStats)
         self.memory = MemoryBudget(self.settings, self.machine, dict, 8_000_000_000, Random(1))
+        self.relay = ShardRelay(self.pubsub, self.machine, mock.Mock(), None, None, None)
         self.saves = SaveTracker(self.replicator, self.clock, WALL_MS // 1000 - 100, lambda: self.machine.index)
         self.database_claims = SimpleNamespace(selected=lambda _number: None)
 

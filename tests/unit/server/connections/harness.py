@@ -105,7 +105,6 @@ class Host(FakeNode):
         self.raft = SimpleNamespace(is_leader=True, leader_id="n1")
         self.routing = Routing(self.settings, self.clock, self.raft, self.machine, self.client_address)
         self.redirector = Redirector(self.machine, None, None, self.clock.monotonic, None, self.metrics)
-        self.relay = SimpleNamespace(is_due=False)
         self.requests = self.forwarder = RequestQueue()
         self.readers = SimpleNamespace(linearizable=self.requests)
         self.batch_reader, self.blocked_clients, self.acl_replicator = mock.Mock(), mock.Mock(), mock.Mock()

@@ -76,10 +76,12 @@ def test_only_messages_follow_those_that_a_peer_has_not_confirmed(tmp_path, pref
         subscriber.send(f"{prefix}SUBSCRIBE a")
         host.pubsub.peers.with_unconfirmed_messages = lambda: ["n2"]
         host.pubsub.peers.when_received = lambda _peers, _after, done: confirmations.append(done)
+        host.pubsub.peers.call_later = lambda _delay, call: asyncio.get_running_loop().call_soon(call)
         replies = publisher.send(*[f"{prefix}PUBLISH a m"] * 3) + publisher.send("SET k v")
         await asyncio.sleep(0)
         assert (replies, subscriber.read().count(b"message")) == (b"" if is_relayed else b":1\r\n" * 3, 3)
         assert not host.requests
+        assert len(confirmations) == (3 if is_relayed and prefix else 1)
         for confirm in confirmations:
             confirm()
         await asyncio.sleep(0)
