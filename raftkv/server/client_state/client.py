@@ -162,6 +162,8 @@ class Client:
     """The connection, for :mod:`raftkv.server.client_state.spool`."""
     is_relayed: bool = False
     """Whether this is a proxy or another node, which acts for its own clients."""
+    is_transient: bool = False
+    """Whether the user's next command may come on another connection, as it may through a relay, HTTP or gRPC."""
     unread: tuple[int, float] = (0, 0.0)
     """The unsent output when it was last looked at, and when the client was last seen to read."""
     consistency: Consistency = LINEARIZABLE

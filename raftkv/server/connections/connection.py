@@ -214,6 +214,7 @@ class Connection(asyncio.Protocol):
             certificate_user=user,
             recipient=self,
             is_relayed=self.relay is not None,
+            is_transient=self.relay is not None,
         )
         self.dispatcher = self._new_dispatcher(self)
         self.client.socket_state.last_interaction = now

@@ -81,6 +81,7 @@ _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QU
 _WORDS_KEPT_MAX: Final = 24
 """A pipeline of longer writes waits unparsed. Its objects would fill arenas that Python seldom returns to the system."""
 _UNCONFIRMED_MAX: Final = 256
+_PUBLISHES: Final = frozenset({"PUBLISH", "SPUBLISH"})
 _FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH", "ANALYZE", "SUGGEST-TTL"})
 """Server commands that must run on the shard that owns their slot."""
 _SPECIAL: Final[dict[str, Special]] = {
@@ -254,13 +255,16 @@ class Dispatcher:
 
     def _may_overtake_messages(self, argv: Argv) -> bool:
         """Any command may begin a batch or a transaction that enters the log, unless its database is eventual."""
-        return not (self.client.eventual or argv[0].upper().endswith(b"PUBLISH"))
+        return not (self.client.eventual or self._follows_last_message(argv))
+
+    def _follows_last_message(self, argv: Argv) -> bool:
+        """Return whether a command and the previous one publish on the same path. With shards, each kind has its own."""
+        name, last = argv[0].upper().decode("latin-1"), self.client.socket_state.last_command
+        return name in _PUBLISHES and last in _PUBLISHES and (name == last or self.node.machine.shards.number is None)
 
     def _may_follow_withheld(self, argv: Argv) -> bool:
         """Return whether a command may start before the connection's subscriptions or messages are confirmed."""
-        name, last = argv[0].upper(), self.client.socket_state.last_command
-        # Only messages of the same kind take the same path, and so stay in order.
-        is_alike = name.decode("latin-1") == last if last in {"PUBLISH", "SPUBLISH"} else name.endswith(b"SUBSCRIBE")
+        is_alike = argv[0].upper().endswith(b"SUBSCRIBE") or self._follows_last_message(argv)
         return is_alike and len(self.connection.output.withheld) < _UNCONFIRMED_MAX
 
     # ------------------------------------------------------------ admit

@@ -225,7 +225,7 @@ class LocalConnection(NodeConnection, asyncio.Transport):
         if self.is_closing():
             raise ProblemError("TRYAGAIN", "this node has reached maxclients")
         self.client = self._connection.client
-        self.client.name = CLIENT_NAME
+        self.client.name, self.client.is_transient = CLIENT_NAME, True
 
     def __enter__(self) -> Self:
         return self

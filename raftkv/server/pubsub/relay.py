@@ -199,5 +199,5 @@ class ShardRelay:
 
 
 def _may_change_connection(client: Client) -> bool:
-    """Return whether a log entry could overtake the client's messages from another connection, as over the HTTP API."""
-    return client.has_direct_messages and client.is_relayed and not client.eventual
+    """Return whether a log entry could overtake the client's messages from another connection."""
+    return client.has_direct_messages and client.is_transient and not client.eventual

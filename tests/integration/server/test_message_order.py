@@ -8,12 +8,15 @@ from contextlib import ExitStack
 from itertools import product
 from urllib.request import urlopen
 
+import pytest
+
 from chaos.patches import Patch
 from raftkv.admin.connection import Connection
 from raftkv.admin.resp import encode
 from raftkv.admin.topology import LOOPBACK
 from raftkv.protocol.typed import ErrorText
 from tests.injected.pubsub import delay_direct_messages
+from tests.integration.grpc_api.calls import connect
 from tests.ports import free_ports
 
 DELAY_S = 0.03
@@ -29,13 +32,13 @@ PLAIN_WAYS = (
 )
 
 
-def with_slow_messages(make_sharded, shards, api_ports=()):
+def with_slow_messages(make_sharded, shards, settings=()):
     sharded = make_sharded(0, nodes=3, proxy=True, fsync="no")
     for _ in range(shards):
         cluster = sharded.prepare()
         cluster.patches = dict.fromkeys(range(3), Patch.of(delay_direct_messages, DELAY_S))
-    for place, port in enumerate(api_ports):
-        cluster.extra_env[place]["RAFTKV_API_LISTEN"] = f"{LOOPBACK}:{port}"
+    for place, own in enumerate(settings):
+        cluster.extra_env[place].update(own)
     sharded.start(shards)
     with Connection(LOOPBACK, cluster.ports[cluster.leader()], timeout_s=20) as connection:
         started = time.monotonic()
@@ -75,17 +78,25 @@ def test_a_logged_message_does_not_overtake_a_plain_one_through_the_proxy(make_s
         assert_plain_message_comes_first(ports[1], [*sharded.proxy_ports[0], *sharded.proxy_ports[1]], prefix)
 
 
-def test_a_logged_message_does_not_overtake_those_of_an_earlier_http_request(make_sharded):
-    api_ports = free_ports(3)
-    cluster = with_slow_messages(make_sharded, 1, api_ports)[0]
+def over_http(port, commands):
+    urlopen(f"http://{LOOPBACK}:{port}/commands", json.dumps({"commands": commands}).encode()).close()
+
+
+def over_grpc(port, commands):
+    with connect(f"{LOOPBACK}:{port}") as client:
+        client.execute(*([word.encode() for word in words] for words in commands))
+
+
+@pytest.mark.parametrize(("setting", "send"), [("RAFTKV_API_LISTEN", over_http), ("RAFTKV_GRPC_LISTEN", over_grpc)])
+def test_a_logged_message_does_not_overtake_those_of_an_earlier_request(make_sharded, setting, send):
+    ports = free_ports(3)
+    cluster = with_slow_messages(make_sharded, 1, [{setting: f"{LOOPBACK}:{port}"} for port in ports])[0]
     with ExitStack() as stack:
         subscribers = [stack.enter_context(Connection(LOOPBACK, port, timeout_s=20)) for port in cluster.ports]
         for subscriber, command in product(subscribers, ("SUBSCRIBE", "SSUBSCRIBE")):
             subscriber.request(command, "c")
-        for place, command, count in product(range(3), ("PUBLISH", "SPUBLISH"), (1, 300)):
-            plain = [[command, "c", str(number)] for number in range(count)]
-            logged = [[*map(str, SCRIPT), command, "c", str(count)]]
-            for port, commands in (api_ports[place], plain), (api_ports[cluster.leader()], logged):
-                urlopen(f"http://{LOOPBACK}:{port}/commands", json.dumps({"commands": commands}).encode()).close()
+        for port, command, count in product(ports, ("PUBLISH", "SPUBLISH"), (1, 300)):
+            send(port, [[command, "c", str(number)] for number in range(count)])
+            send(ports[cluster.leader()], [[*map(str, SCRIPT), command, "c", str(count)]])
             for subscriber in subscribers:
                 assert [int(subscriber.read()[2]) for _ in range(count + 1)] == [*range(count + 1)]

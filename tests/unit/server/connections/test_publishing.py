@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -65,26 +66,45 @@ def test_messages_behind_a_confirmation_do_not_get_their_reader_disconnected(tmp
 
 
 @pytest.mark.parametrize("prefix", ["", "S"])
-@pytest.mark.parametrize("is_relayed", [False, True])
-def test_only_messages_follow_those_that_a_peer_has_not_confirmed(tmp_path, prefix, is_relayed):
-    """A relayed client, such as the HTTP API, may go on with another connection, so its replies wait too."""
+@pytest.mark.parametrize("is_transient", [False, True])
+def test_only_messages_follow_those_that_a_peer_has_not_confirmed(tmp_path, prefix, is_transient):
+    """The HTTP API and gRPC may go on with another connection, so their replies wait too."""
 
     async def check():
         host, confirmations = Host(tmp_path), []
         publisher, subscriber = host.connect(), host.connect()
-        subscriber.connection.context.may_block, publisher.client.is_relayed = False, is_relayed
+        subscriber.connection.context.may_block, publisher.client.is_transient = False, is_transient
         subscriber.send(f"{prefix}SUBSCRIBE a")
         host.pubsub.peers.with_unconfirmed_messages = lambda: ["n2"]
         host.pubsub.peers.when_received = lambda _peers, _after, done: confirmations.append(done)
         host.pubsub.peers.call_later = lambda _delay, call: asyncio.get_running_loop().call_soon(call)
         replies = publisher.send(*[f"{prefix}PUBLISH a m"] * 3) + publisher.send("SET k v")
         await asyncio.sleep(0)
-        assert (replies, subscriber.read().count(b"message")) == (b"" if is_relayed else b":1\r\n" * 3, 3)
+        assert (replies, subscriber.read().count(b"message")) == (b"" if is_transient else b":1\r\n" * 3, 3)
         assert not host.requests
-        assert len(confirmations) == (3 if is_relayed and prefix else 1)
+        assert len(confirmations) == (3 if is_transient and prefix else 1)
         for confirm in confirmations:
             confirm()
         await asyncio.sleep(0)
         assert (replies + publisher.read(), len(host.requests)) == (b":1\r\n" * 3, 1)
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("is_transient", [False, True])
+@pytest.mark.parametrize(("shard", "published"), [(None, 3), (0, 1)])
+def test_the_other_kind_of_message_waits_only_with_shards(tmp_path, is_transient, shard, published):
+    async def check():
+        host = Host(tmp_path)
+        publisher, subscriber = host.connect(), host.connect()
+        subscriber.connection.context.may_block, publisher.client.is_transient = False, is_transient
+        subscriber.send("SUBSCRIBE a", "SSUBSCRIBE a")
+        host.pubsub.peers.with_unconfirmed_messages = lambda: ["n2"]
+        host.pubsub.peers.when_received = host.pubsub.peers.call_later = mock.Mock()
+        with mock.patch.object(dispatcher.Dispatcher, "_is_for_another_shard", return_value=False):
+            host.machine.shards = SimpleNamespace(number=shard)
+            publisher.send("SPUBLISH a m", "PUBLISH a m", "SPUBLISH a m")
+        await asyncio.sleep(0)
+        assert subscriber.read().count(b"message") == published
 
     asyncio.run(check())
