@@ -200,6 +200,7 @@ class ServerContext:
     """False inside a transaction and after a half-close. Commands that would block then reply immediately."""
     session: SessionRequest | None = None
     """The session request that wraps a command with ``takes_session``."""
+    in_transaction: bool = False
 
     def run(self, command: Command, argv: Argv) -> Any:
         """Run a server command and record it in the audit log. Return its reply, or an awaitable of the reply."""

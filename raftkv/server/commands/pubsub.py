@@ -93,8 +93,8 @@ def spublish(context: ServerContext, argv: Argv) -> Reply:
 def _publish(context: ServerContext, kind: SubscriptionType, argv: Argv) -> int:
     client, relay = context.client, context.node.relay
     receivers = relay.publish(client, kind, argv[1], argv[2])
-    if relay.delays_reply(client):
-        relay.when_reply_may_leave(client, client.withhold_output())
+    if not context.in_transaction:  # EXEC waits once for all messages
+        relay.withhold_reply(client)
     return receivers
 
 

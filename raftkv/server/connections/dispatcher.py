@@ -71,7 +71,7 @@ from raftkv.server.connections.reply_queue import PendingPipeline
 from raftkv.server.connections.script_kill import kill_script
 from raftkv.server.connections.sessions import is_pipelined_session_request, session_open, session_run
 from raftkv.server.connections.state import CLOSED, RUNNING, SUSPENDED, WAITING
-from raftkv.server.connections.transactions import exec_, watch
+from raftkv.server.connections.transactions import PUBLISHES, exec_, watch
 
 Special: TypeAlias = Callable[[Connection, ResolvedCommand], Reply]
 """A handler that runs in place of a command's own, and may return an awaitable or PENDING."""
@@ -81,7 +81,6 @@ _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QU
 _WORDS_KEPT_MAX: Final = 24
 """A pipeline of longer writes waits unparsed. Its objects would fill arenas that Python seldom returns to the system."""
 _UNCONFIRMED_MAX: Final = 256
-_PUBLISHES: Final = frozenset({"PUBLISH", "SPUBLISH"})
 _FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH", "ANALYZE", "SUGGEST-TTL"})
 """Server commands that must run on the shard that owns their slot."""
 _SPECIAL: Final[dict[str, Special]] = {
@@ -260,7 +259,7 @@ class Dispatcher:
     def _follows_last_message(self, argv: Argv) -> bool:
         """Return whether a command and the previous one publish on the same path. With shards, each kind has its own."""
         name, last = argv[0].upper().decode("latin-1"), self.client.socket_state.last_command
-        return name in _PUBLISHES and last in _PUBLISHES and (name == last or self.node.machine.shards.number is None)
+        return name in PUBLISHES and last in PUBLISHES and (name == last or self.node.machine.shards.number is None)
 
     def _may_follow_withheld(self, argv: Argv) -> bool:
         """Return whether a command may start before the connection's subscriptions or messages are confirmed."""

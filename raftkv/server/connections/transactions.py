@@ -31,7 +31,7 @@ from raftkv.server.connections.single_slot import SlotFollower, submit_group
 from raftkv.server.context import ServerContext
 from raftkv.versions import LOGGED_PUBLISH
 
-_PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
+PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 _WITHOUT_EFFECT: Final = frozenset({"UNWATCH", "PING", "ECHO", "TIME"})
 """The server commands that span shards, such as WAIT and PUBSUB, have none either."""
 _OBJECTS_BYTES_MAX: Final = 256
@@ -112,7 +112,7 @@ def exec_(connection: Connection, resolved: ResolvedCommand, run: SessionRequest
         raise CrossSlotError
     publishes = _publishes_in_the_log(connection, commands)
     replicated = [
-        command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
+        command.scope == "data" or command.name == "SELECT" or (publishes and command.name in PUBLISHES)
         for command in commands
     ]
     data = [item.authorized for item in compress(queue, replicated)]
@@ -156,7 +156,7 @@ def _publishes_in_the_log(connection: Connection, commands: list[Command]) -> bo
     """
     names = {command.name for command in commands}
     return (
-        not names.isdisjoint(_PUBLISHES)
+        not names.isdisjoint(PUBLISHES)
         and not any(name.endswith("SUBSCRIBE") for name in names)
         and not connection.client.eventual
         and connection.node.machine.cluster_version in LOGGED_PUBLISH
@@ -181,18 +181,19 @@ def merge_replies(
     not replicated and are run now.
     """
     replies: list[Reply] = []
-    room = connection.output.max_reply_bytes
+    room, has_published = connection.output.max_reply_bytes, False
     for item, is_data in zip(queue, replicated, strict=True):
         command, argv = item.command, item.argv
         if is_data:
             reply = next(results)
             if command.name == "SELECT" and reply in (OK, Raw(b"+OK\r\n")):
                 connection.client.db, connection.client.deselected = int(argv[1]), ""
-            elif command.name in _PUBLISHES:
+            elif command.name in PUBLISHES:
                 connection.client.published_index = ReplyParser().feed(encode(reply, 2))[0]
-                reply = connection.node.pubsub.receivers(_PUBLISHES[command.name], argv[1])
+                reply = connection.node.pubsub.receivers(PUBLISHES[command.name], argv[1])
         else:
             reply = _run_locally(connection, item)
+            has_published |= command.name in PUBLISHES
             connection.confirm_if_muted(command, reply)
             if room < 0:  # sending the replies will disconnect the client
                 reply = Raw(REPLY_TOO_LARGE)
@@ -201,6 +202,8 @@ def merge_replies(
                     size = len(reply := Raw(encode(reply, connection.client.proto)))
                 room -= size
         replies.append(reply)
+    if has_published:
+        connection.node.relay.withhold_reply(connection.client)
     return replies
 
 
@@ -216,7 +219,8 @@ def _run_locally(connection: Connection, item: ResolvedCommand) -> Reply:
     command, argv = item.command, item.argv
     try:
         authorize(connection.node, connection.client, item)  # the permissions may have changed during replication
-        reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
+        context = ServerContext(connection.node, connection.client, may_block=False, in_transaction=True)
+        reply = context.run(command, argv)
     except RaftKVError as error:
         return error
     except Exception as error:  # noqa: BLE001 -- the transaction is committed, and its other replies stand

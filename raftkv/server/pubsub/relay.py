@@ -41,7 +41,7 @@ class _Outbox:
 
 
 class ShardRelay:
-    """Connects the pub/sub service of a node to those of the other shards."""
+    """Connects a node's pub/sub service to the other shards, if any, and decides when a publisher gets its reply."""
 
     def __init__(
         self,
@@ -88,6 +88,11 @@ class ShardRelay:
         if _may_change_connection(client):
             peers, client.has_direct_messages = self._pubsub.peers.with_unconfirmed_messages(), False
         self.when_received(done, peers)
+
+    def withhold_reply(self, client: Client) -> None:
+        """Keep back the output of a client that has just published, if :meth:`delays_reply` says so."""
+        if self.delays_reply(client):
+            self.when_reply_may_leave(client, client.withhold_output())
 
     def relay(self, channel: bytes, message: bytes, is_logged: bool) -> None:
         """Queue a message for the other shards. ``is_logged`` says whether a log entry has published it."""

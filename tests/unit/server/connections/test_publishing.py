@@ -108,3 +108,23 @@ def test_the_other_kind_of_message_waits_only_with_shards(tmp_path, is_transient
         assert subscriber.read().count(b"message") == published
 
     asyncio.run(check())
+
+
+@pytest.mark.parametrize("command", ["PUBLISH", "SPUBLISH"])
+def test_a_transaction_waits_once_for_all_its_messages(tmp_path, command):
+    """Each write looks at all waits of its connection, so a wait per message would stall the node."""
+
+    async def check():
+        host, confirmations = Host(tmp_path), []
+        publisher = host.connect()
+        host.relay.delays_reply = lambda _client: True
+        host.relay.when_reply_may_leave = lambda _client, done: confirmations.append(done)
+        publisher.send("MULTI", "UNSUBSCRIBE other", *[f"{command} a m"] * 1000)
+        publisher.send("EXEC")
+        host.complete([])
+        await asyncio.sleep(0)
+        assert (publisher.read(), len(confirmations)) == (b"", 1)
+        confirmations[0]()
+        assert publisher.read().endswith(b":0\r\n" * 1000)
+
+    asyncio.run(check())
