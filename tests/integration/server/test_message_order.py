@@ -40,21 +40,21 @@ def with_slow_messages(make_sharded, shards, settings=()):
     for place, own in enumerate(settings):
         cluster.extra_env[place].update(own)
     sharded.start(shards)
-    with Connection(LOOPBACK, cluster.ports[cluster.leader()], timeout_s=20) as connection:
-        started = time.monotonic()
-        connection.request("SUBSCRIBE", "probe")
-        assert time.monotonic() - started >= DELAY_S
+    for cluster in sharded.shards:
+        with Connection(LOOPBACK, cluster.ports[cluster.leader()], timeout_s=20) as connection:
+            started = time.monotonic()
+            connection.request("SUBSCRIBE", "probe")
+            assert time.monotonic() - started >= DELAY_S
     return sharded
 
 
-def assert_plain_message_comes_first(port, subscriber_ports, prefix):
+def assert_plain_message_comes_first(port, subscriber_ports, prefix, plain_ways=PLAIN_WAYS):
     """Publish plainly and then through the log, one command at a time and as a pipeline."""
     with ExitStack() as stack:
         ports = port, *subscriber_ports
         publisher, *subscribers = (stack.enter_context(Connection(LOOPBACK, at, timeout_s=20)) for at in ports)
         for subscriber in subscribers:
             subscriber.request(f"{prefix}SUBSCRIBE", "c")
-        plain_ways = PLAIN_WAYS[:1] if prefix else PLAIN_WAYS  # the proxy refuses that transaction with SPUBLISH
         for plain, (name, way), is_pipelined in product(plain_ways, LOGGED_WAYS.items(), (False, True)):
             commands = [*plain(f"{prefix}PUBLISH", "c", "plain"), *way(f"{prefix}PUBLISH", "c", name)]
             for packet in [commands] if is_pipelined else [[words] for words in commands]:
@@ -75,7 +75,8 @@ def test_a_logged_message_does_not_overtake_a_plain_one(make_sharded):
 def test_a_logged_message_does_not_overtake_a_plain_one_through_the_proxy(make_sharded):
     sharded = with_slow_messages(make_sharded, 2)
     for ports, prefix in product(sharded.proxy_ports, ("", "S")):
-        assert_plain_message_comes_first(ports[1], [*sharded.proxy_ports[0], *sharded.proxy_ports[1]], prefix)
+        ways = PLAIN_WAYS[:1] if prefix else PLAIN_WAYS  # the proxy refuses that transaction with SPUBLISH
+        assert_plain_message_comes_first(ports[1], [*sharded.proxy_ports[0], *sharded.proxy_ports[1]], prefix, ways)
 
 
 def over_http(port, commands):
