@@ -54,11 +54,11 @@ class Model:
         self.owners = [moves.get(slot, owner) for slot, owner in enumerate(self.owners)]
         return moves
 
-    def settle(self, memory, load):
+    def settle(self, memory, load, plans_max=100):
         """Check every plan, until there is none. Return their number."""
         for _ in range(READINGS - 1):
             assert not self.step(memory, load)
-        for plans in range(100):
+        for plans in range(plans_max):
             cost = self.cost(memory, load)
             if not (moves := self.step(memory, load)):
                 return plans
@@ -91,11 +91,20 @@ def test_divisible_memory_and_load_both_become_even(rng):
     assert max(model.deviations(memory) + model.deviations(load)) < 0.2
 
 
-@for_all(RANDOM, examples=15, soak=500)
-def test_any_steady_workload_settles_within_the_limits(rng):
+def settle_any_workload(rng):
+    """Where memory and load call for opposite moves of adjacent slots, a plan may move only one slot."""
     fixed = {*rng.sample(range(SLOTS), rng.choice((0, 5, 200)))}
     model = Model(rng.randint(2, 6), rng.choice((inf, TOTAL / 20)), rng.choice((inf, TOTAL / 4, TOTAL / 2)), fixed)
-    model.settle(lumpy(rng, model), lumpy(rng, model))
+    return model.settle(lumpy(rng, model), lumpy(rng, model), plans_max=SLOTS)
+
+
+@for_all(RANDOM, examples=15, soak=500)
+def test_any_steady_workload_settles_within_the_limits(rng):
+    settle_any_workload(rng)
+
+
+def test_a_workload_settles_one_slot_at_a_time():
+    assert settle_any_workload(Random(11066))
 
 
 @for_all(RANDOM, examples=2, soak=100)
