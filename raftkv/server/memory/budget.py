@@ -154,6 +154,8 @@ class MemoryBudget:
         self._usage = KeyspaceUsage(rng, self._configure)
         self._indexed = False, False
         self._peer_limit = 0
+        self._peers: Collection[tuple[int, bool]] = ()
+        self._may_tier = False
         self._copied_page_bytes = 0
         """The pages of the values in branches. They may be shared here, while a peer that does not tier has copies."""
         self._now_ms = self._next_search_ms = 0
@@ -208,7 +210,8 @@ class MemoryBudget:
         """Record each peer's ``maxmemory``, and whether it is set to tier. Until the cluster version allows that, the
         policy ``tier`` means ``noeviction``.
         """
-        may_tier = self._machine.cluster_version in TIERING
+        self._peers = peers
+        self._may_tier = may_tier = self._machine.cluster_version in TIERING
         self.set_peer_limit(min((size for size, tiers in peers if size and not (tiers and may_tier)), default=0))
         self.peer_tier_limit = min((size for size, tiers in peers if size and tiers and may_tier), default=0)
 
@@ -256,6 +259,8 @@ class MemoryBudget:
     # ------------------------------------------------------------ accounting
     def refresh(self, now_ms: int, effort: int = 0) -> None:
         """Bring :attr:`used` up to date, and use ``now_ms`` as the time of subsequent key accesses."""
+        if self._peers and self._may_tier != (self._machine.cluster_version in TIERING):
+            self.set_peer_limits(self._peers)
         usage, tiers, self._now_ms = self._usage, self.tiers, now_ms
         pages = tiers and self._machine.cluster_version in VALUE_PIECES  # earlier snapshots take each value whole
         if (tiers, pages) != self._indexed or not self.accounting_enabled:

@@ -328,6 +328,17 @@ async def test_the_leader_respects_the_limits_of_its_peers():
 
 
 @on_a_loop
+async def test_the_limit_of_a_peer_that_tiers_is_lifted_as_soon_as_the_cluster_version_allows_tiering():
+    node = TieredNode(V7, 0, "noeviction")
+    node.budget.set_peer_limits([(MIB, True)])
+    assert not node.fill()
+    node.version = V8
+    node.lead()
+    node.lead()
+    assert node.fill(), "without another report from that peer"
+
+
+@on_a_loop
 async def test_a_peer_that_does_not_tier_has_room_for_what_branches_copy():
     node, peer_limit, size = TieredNode(V11, 4 * MIB), 30 * MIB, 3000 * len(VALUE)
     node.budget.set_peer_limit(peer_limit)
