@@ -189,6 +189,7 @@ class Topology:
             self._reports_transactions = bool(reply.get(b"transactions"))
             self.is_unsharded_again = not reply.get(b"sharded", 1)
             if is_first:
+                self._stale = False
                 self.home = shards.get(reply[b"shard"], self.first)
                 if self.eventual and (self.is_spread or self.home is self.first) and address:
                     self.home.nodes.set_leader(address)  # any node accepts writes, so stay there

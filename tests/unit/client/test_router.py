@@ -15,6 +15,7 @@ from raftkv.client.key_slots import keys_of, slots_of
 from raftkv.client.legacy.version9_spanning import Part, merger_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import RequestKind, Session
+from raftkv.client.topology import REFRESH_S
 from raftkv.commands.registry import lookup
 from raftkv.errors import OVERLOADED
 from raftkv.protocol.change_merge import _started_before_a_move
@@ -101,6 +102,15 @@ def test_keys_in_several_slots_go_to_the_highest_of_their_shards_in_its_session(
     assert driver.run([write("MSET", "b", "1", "a", "2")], in_whole_keyspace(b"OK")) == [b"OK"]
     sent = ["RAFT.KEYSPACE ALL", "RAFT.SESSION RUN s1 1 0 MSET b 1 a 2", "RAFT.KEYSPACE SHARD"]
     assert driver.sent == [("b:2", sent)]
+
+
+def test_the_first_map_is_not_read_again_from_a_shard_that_the_request_does_not_need():
+    driver = PolicyDriver("a:1")
+    topology = driver.policy.topology
+    topology.learn("a:1", {b"shard": 0, b"role": b"leader"})
+    topology.load("a:1", MAP)
+    driver.clock.now += 2 * REFRESH_S
+    assert topology.start_refresh() is None
 
 
 def test_a_request_for_several_slots_keeps_its_place_in_a_pipeline(driver):
