@@ -111,7 +111,7 @@ class ShardRelay:
                 continue
             outbox = self._outboxes.get(shard.number) or self._outboxes.setdefault(shard.number, _Outbox())
             if outbox.size >= QUEUED_BYTES_MAX:
-                self._report_loss(shard.number, "it is receiving them too slowly")
+                self._report_loss(shard.number, f"over {QUEUED_BYTES_MAX >> 20} MiB are waiting for it")
                 self._links.note_dropped(shard.number, channel)
                 continue
             outbox.messages.append((channel, message))
