@@ -14,7 +14,8 @@ command -v mmdebstrap >/dev/null || {
   sudo=""
   [ "$(id -u)" = 0 ] || sudo=sudo
   $sudo apt-get update -qq
-  $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends mmdebstrap >/dev/null
+  $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+    -o DPkg::Lock::Timeout=300 mmdebstrap >/dev/null
 }
 
 # Remove the documentation to save space. Copy this machine's extra CA certificates, because a package index may be

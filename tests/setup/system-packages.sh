@@ -84,4 +84,5 @@ $sudo env DEBIAN_FRONTEND=noninteractive apt-get update -qq
 if browser_is_known; then missing="$missing $browser"; fi
 echo "installing:$missing"
 # shellcheck disable=SC2086 # a list of words
-$sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
+$sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+  -o DPkg::Lock::Timeout=300 $missing >/dev/null
