@@ -465,7 +465,8 @@ class TransactionCoordinator:
 
     async def _refuse(self, attempt: Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
-        attempt.transaction = transaction = attempt.transaction._replace(branch=0)
+        # Only the request is looked up, so neither a dropped branch nor a moved watch may stop that.
+        attempt.transaction = transaction = attempt.transaction._replace(branch=0, watches=())
         attempt.decider, attempt.allowance = self._decider(transaction, attempt.hints) or 0, 0
         return await self._decide(attempt, Part(0), (), constant_layout(reply_for(transaction, refusal)), 0)
 
