@@ -20,6 +20,7 @@ from chaos.sim.shards.simulation import simulate_shards
 from chaos.sim.simulation import Result
 from raftkv.client.policy import Policy
 from raftkv.client.router import Router
+from raftkv.server.shards.mover import Mover
 from tests.repetition import scaled
 from tests.simulation.engines import Simulator, switch_off
 
@@ -136,3 +137,14 @@ def test_the_document_lists_the_guards():
 def test_every_profile(profile):
     for seed in range(1, 1 + scaled(1)):
         passing(Plan(seed, profile, 3, shards=3))
+
+
+@pytest.mark.soak
+def test_long_commands_do_not_count_towards_the_deadline_of_a_rebalance():
+    passing(Plan(2, "toil", 3, shards=3))
+
+
+@pytest.mark.soak
+def test_a_stuck_rebalance_is_detected_amid_long_commands(monkeypatch):
+    monkeypatch.setattr(Mover, "_next_batch", lambda _mover: None)
+    assert run(Plan(2, "toil", 3, shards=3)).violation.startswith("rebalance stuck")

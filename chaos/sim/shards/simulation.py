@@ -187,7 +187,10 @@ class ShardedSimulation:
         for group in self.groups:
             group.heal()
         self.scheduler.after(CLIENTS_S, self._stop_clients)
-        self._set_clocks([member for group in self.groups for member in group.members.values()])
+        self._set_clocks(self._members())
+
+    def _members(self) -> list[SimMember]:
+        return [member for group in self.groups for member in group.members.values()]
 
     def _stop_clients(self) -> None:
         self.draining = True
@@ -262,6 +265,8 @@ class ShardedSimulation:
             if self.scheduler.now >= end:
                 raise Violation(kind, "; ".join(remaining))
             self.run_for(POLL_S)
+            if self.profile.toil and any(node.busy_until > self.scheduler.now for node in self._members()):
+                end += POLL_S  # long commands are still injected after the other faults have healed
 
     def result(self, violation: str, lines: int) -> Result:
         """Build the run's result, with ``lines`` lines of the trace."""
