@@ -55,7 +55,8 @@ def interrupt_move(group: ShardGroup, _groups: list[ShardGroup], rng: Random) ->
         if leader is None or not is_moving or rng.random() < 0.7:
             group.scheduler.after(WATCH_S, watch)
         elif kind == "restart":
-            group.crash(leader, power=rng.random() < 0.5)
+            may_lose_unsynced = len(group.ids) > 1 or not group.profile.everysec  # or it has the only copy
+            group.crash(leader, power=rng.random() < 0.5 and may_lose_unsynced)
             group.plan_restart(leader, 0.2 * rng.random())
         elif (fault := FAULTS[kind](group, rng)) is not None:
             group.note(kind, group.cluster_id, fault.text)
