@@ -316,9 +316,22 @@ class TransactionCoordinator:
         if not (isinstance(refusal, UnsupportedError) or refusal.message.endswith(NEEDS_OTHER_SLOTS)):
             return False
         for shard in self._old_shards():
-            with suppress(RaftKVError):
-                self._view.learn_status((await self._rpc.request(shard, DESCRIBE, None, CALL_S)).report.status)
+            self._abort(attempt, attempt.locked)
+            await self._ask_version(shard, 0 if attempt.transaction.is_group else attempt.deadline)
         return bool(attempt.old_shards) and not self._old_shards()
+
+    async def _ask_version(self, shard: int, deadline: float) -> None:
+        """Wait for a shard that is down if its version is unknown, because it need not be old."""
+        problem = ""
+        async for _ in self._replica.attempts(RETRY_S, deadline):
+            try:
+                self._view.learn_status((await self._rpc.request(shard, DESCRIBE, None, CALL_S)).report.status)
+            except RaftKVError as error:
+                problem = error.message
+                if error.code in _TRANSIENT and not self._view.cluster_version(shard):
+                    continue
+            return
+        raise NoLeaderError(f"{problem}; nothing was done")
 
     def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
         """Return the shard that knows the client's request, if it has one."""

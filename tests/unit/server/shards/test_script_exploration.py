@@ -9,6 +9,7 @@ import pytest
 from raftkv.commands.registry import TABLE
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS, LimitError
+from raftkv.server.shards.messages import ShardStatus
 from raftkv.server.shards.transactions import evaluation, exploration
 from raftkv.server.shards.transactions.calls import Call
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
@@ -394,3 +395,21 @@ def test_a_script_is_not_refused_if_the_last_upgrade_becomes_known_during_its_at
     text = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
     assert run(world, ["EVAL", text, 1, key_on(world, 0), key_on(world, 1)]) == 1
     assert not answers
+
+
+@pytest.mark.parametrize("down_s", [1, 60])
+def test_a_shard_that_is_down_is_not_taken_for_an_old_release(world, monkeypatch, down_s):
+    keys, view = (key_on(world, 0), key_on(world, 2)), world.node(0).view
+    world.unreachable.add(world[1].cluster_id)
+    world[1].nodes[0].up = False
+    # After a restart, a node can learn a shard's leader before its version.
+    view.learn_status(ShardStatus(1, world[1].term, world[1].leader, world[1].members()))
+    monkeypatch.setattr(view, "learn_silence", lambda *_: None)
+    world.later(down_s, lambda: (world.unreachable.clear(), setattr(world[1].nodes[0], "up", True)))
+    reply = run(world, ["EVAL", "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])", 1, *keys])
+    if down_s == 1:
+        assert reply == 1
+    else:
+        assert reply.code == "CLUSTERDOWN"
+        assert reply.message.endswith("nothing was done")
+    assert [direct(world, "GET", key) for key in keys] == [b"1" if down_s == 1 else None] * 2
