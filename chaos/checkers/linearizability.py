@@ -16,6 +16,7 @@ These rules prune the search:
 - Indeterminate operations with the same action and argument are interchangeable, so only the first is tried.
 - If two configurations differ only in that one has used additional indeterminate operations, that one is dropped.
 - An indeterminate write whose value was never read is omitted: a valid order with it is also valid without it.
+- An acknowledged write whose value was never read takes effect just before the first write that can hide it.
 - For lists, every read must be a prefix of the longest read, which gives each value its position. The state is then
   just a length, and almost no search is needed. If a value is appended twice, the state is the whole list.
 - For counters that are only incremented, the replies determine the order in the same way.
@@ -140,6 +141,9 @@ class _Task:
     equivalence_key: Hashable = None
     """If set, indeterminate operations with the same value here are interchangeable although their arguments differ."""
     reads: bool = False
+    overwrites: bool = False
+    """Whether it sets the state regardless of the previous one."""
+    is_unread: bool = False
 
 
 def _equivalence_key(task: _Task) -> Hashable:
@@ -273,8 +277,11 @@ def _register_tasks(history: Sequence[Operation]) -> list[_Task]:
                 continue  # WATCH also aborts when the value is the expected one, so this says nothing about the state
             if operation.outcome == "ok" or new in read:
                 tasks.append(_Task(operation, _transition(old, new)))
-        elif operation.outcome == "ok" or keeps_unread or frozen(operation.argument) in read:
-            tasks.append(_Task(operation, _set_state(frozen(operation.argument))))
+        else:
+            is_unread = not keeps_unread and frozen(operation.argument) not in read
+            if operation.outcome == "ok" or not is_unread:
+                step = _set_state(frozen(operation.argument))
+                tasks.append(_Task(operation, step, overwrites=True, is_unread=is_unread))
     return tasks
 
 
@@ -459,7 +466,7 @@ class _PendingOperations:
     def __init__(self) -> None:
         self._free: list[int] = []
         self._used = 0
-        self.unknown_bits = 0
+        self.unknown_bits = self.unread_bits = 0
         self.reads: dict[int, _Task] = {}
         self.known: dict[int, _Task] = {}
         self.unknown: defaultdict[Hashable, list[tuple[int, _Task]]] = defaultdict(list)
@@ -478,12 +485,14 @@ class _PendingOperations:
             self.unknown[_equivalence_key(task)].append((bit, task))
         else:
             self.known[bit] = task
+            self.unread_bits |= bit if task.is_unread else 0
         return bit
 
     def remove(self, bit: int) -> None:
         """Remove a completed operation and free its bit."""
         self.reads.pop(bit, None)
         self.known.pop(bit, None)
+        self.unread_bits &= ~bit
         heapq.heappush(self._free, bit)
 
     def successors(self, configuration: _Configuration) -> list[_Configuration]:
@@ -497,7 +506,7 @@ class _PendingOperations:
         found = []
         for bit, task in self.known.items():
             if not done & bit and (after := task.step(state)) is not _IMPOSSIBLE:
-                found.append((after, done | bit))
+                found.append((after, done | bit | (self.unread_bits if task.overwrites else 0)))
         for alike in self.unknown.values():
             following = next(((bit, task) for bit, task in alike if not done & bit), None)
             if following is not None and (after := following[1].step(state)) is not _IMPOSSIBLE:

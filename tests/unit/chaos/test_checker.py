@@ -361,11 +361,26 @@ def test_search_limit_gives_unknown_instead_of_valid(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(linearizability, "CONFIGURATIONS_MAX", 100)
     history = HistoryBuilder("register")
     for number in range(12):
-        history.ok(0, 100, "write", number)
+        history.ok(0, 100, "write", number).read(0, 100, number)
     verdict = check(history.operations)
     assert verdict.undecided == ("k",)
     assert not verdict.linearizable
     assert not verdict.violations
+
+
+@pytest.mark.parametrize("last", ["old", 7])
+def test_many_concurrent_writes_that_nobody_reads_are_decided(last):
+    history = HistoryBuilder("register").ok(0, 1, "write", "old")
+    for number in range(40):
+        history.ok(2 + number, 100 + number, "write", number)
+    verdict = check(history.read(200, 201, last).operations)
+    assert not verdict.undecided
+    assert verdict.linearizable == (last != "old")
+
+
+def test_a_compare_and_set_cannot_hide_a_write():
+    history = HistoryBuilder("register").ok(0, 1, "write", "a").ok(2, 6, "write", "lost")
+    assert check(history.ok(3, 4, "change", ["a", "b"], True).read(7, 8, "b").operations).violations
 
 
 def test_history_without_observations_is_not_linearizable():

@@ -80,6 +80,10 @@ def unknown_writes_only_if_read(history, tasks=linearizability._register_tasks):
     return tasks([item for item in history if item.outcome == "ok" or item.action != "write" or item.argument in read])
 
 
+def all_writes_unread(history, tasks=linearizability._register_tasks):
+    return [replace(task, is_unread=task.overwrites) for task in tasks(history)]
+
+
 def eager_writes(pending, configuration, successors=linearizability._PendingOperations.successors):
     """Unsound: let any operation take effect as early as possible, which is correct only for reads."""
     return successors(pending, configuration)[:1]
@@ -96,6 +100,7 @@ UNSOUND = {
     "unknown compare-and-set grouped by new value": ("register", linearizability, "_equivalence_key", by_new_value),
     "unknown increments all alike": ("counter", linearizability, "_equivalence_key", lambda _task: "add"),
     "unread unknown writes dropped": ("register", linearizability, "_register_tasks", unknown_writes_only_if_read),
+    "read writes hidden": ("register", linearizability, "_register_tasks", all_writes_unread),
     "eager writes": ("register", linearizability._PendingOperations, "successors", eager_writes),
     "unread unknown appends dropped": ("list", linearizability, "_needed_beyond", lambda *_: False),
     "appended values assumed unique": ("list", linearizability, "has_duplicates", lambda _values: False),
