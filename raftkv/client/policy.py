@@ -744,6 +744,7 @@ class Policy:
         Failures are definite, except that a writing EXEC may have taken effect. Return whether EXEC completed, which
         leaves the connection without watches.
         """
+        expects_one_slot = False
         if self.topology.sharded and watched and not self.topology.eventual:
             slots = {*map(self.topology.slot_of, watched)}
             request.place(self.topology.slot_of)
@@ -758,6 +759,7 @@ class Policy:
             request.whole_keyspace |= len(slots | request.slots) > 1 or (
                 request.finds_keys and self.topology.has_transactions
             )
+            expects_one_slot = request.atomic and not request.whole_keyspace
         shard = self.topology.shard_at(address) or self.topology.first
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
         outcome = yield Exchange(
@@ -783,7 +785,7 @@ class Policy:
             elif (
                 isinstance(reply, ResponseError)
                 and reply.code == "CROSSSLOT"
-                and (not self.topology.sharded or reply.message.endswith(NEEDS_OTHER_SLOTS))
+                and (not self.topology.sharded or expects_one_slot or reply.message.endswith(NEEDS_OTHER_SLOTS))
             ):
                 self._doubt_map(shard)
                 reply = NoLeaderError(f"the transaction did not happen, as the shards have changed: {reply}")
@@ -892,11 +894,12 @@ def _expired(shard: Shard, request: Request, reply: ResponseError) -> None:
 
 def _has_crossed_slots(request: Request, reply: ResponseError) -> bool:
     """Return whether a shard has refused a request for its keys in several slots. A script can return CROSSSLOT too, but
-    not with the end that this refusal has from cluster version 11.
+    not with the end that this refusal has from cluster version 11, nor as the reply to a whole transaction.
     """
     if reply.code != "CROSSSLOT" or (request.is_script and not reply.message.startswith("Keys in request")):
         return False
-    return request.crosses_slots or (request.may_cross_slots and reply.message.endswith(NEEDS_OTHER_SLOTS))
+    is_refusal = request.atomic or reply.message.endswith(NEEDS_OTHER_SLOTS)
+    return request.crosses_slots or (request.may_cross_slots and is_refusal)
 
 
 def _is_redirect(reply: object) -> bool:
