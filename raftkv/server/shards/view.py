@@ -54,6 +54,8 @@ class ClusterView:
         self._directory, self._digest = Directory(), 0
         self._directories: dict[int, Directory] = {}
         self._statuses: dict[int, ShardStatus] = {}
+        self._versions: dict[int, int] = {}
+        """The last known cluster version of each shard. It is 0 for a release that reports none."""
         self._hints = SlotMap()
         self._ranges: list[SlotRange] | None = None
         self._owners: tuple[object, array[int]] = None, array("H")
@@ -134,8 +136,11 @@ class ClusterView:
 
     def cluster_version(self, number: int) -> int:
         """Return a cluster version that a shard has reached, or 0 if none is known."""
-        status = self._statuses.get(number)
-        return 0 if status is None else status.cluster_version
+        return self._versions.get(number, 0)
+
+    def has_heard_version(self, number: int) -> bool:
+        """Return whether a shard's version is known. A :meth:`cluster_version` of 0 then means an old release."""
+        return number in self._versions
 
     def identity(self, number: int) -> ShardIdentity:
         """Return what a node must be in order to answer for a shard."""
@@ -187,14 +192,17 @@ class ClusterView:
             before, self._shards = self._shards, {shard.number: shard for shard in directory.shards}
             for shard in directory.shards:
                 if before.get(shard.number, shard).cluster_id != shard.cluster_id:  # a survivor may have a lower term
-                    for known in self._statuses, self._status_serials, self.reports:
+                    for known in self._statuses, self._status_serials, self._versions, self.reports:
                         known.pop(shard.number, None)
 
-    def learn_status(self, status: ShardStatus) -> None:
+    def learn_status(self, status: ShardStatus, *, is_reported: bool = False) -> None:
+        """Record a status. Unless the shard itself has reported it, a version of 0 only means that the sender knows none."""
         known, now = self._statuses.get(status.number), self._replica.clock.monotonic()
         if known is not None and status.term < known.term and now < self.heard_at[status.number] + TERM_TRUST_S:
             return
         self.heard_at[status.number] = now
+        if status.cluster_version or is_reported:
+            self._versions[status.number] = status.cluster_version
         if status != known:
             self._statuses[status.number], self._status_serials[status.number] = status, self._advance()
 
@@ -234,7 +242,7 @@ class ClusterView:
         if self.identity(number).incarnation not in ("", report.incarnation):
             return
         if number != self._replica.state.directory_number:
-            self.learn_status(report.status)
+            self.learn_status(report.status, is_reported=True)
         self.learn_ranges(report.ranges)
         known = self.reports.get(number)
         self.reports[number] = report

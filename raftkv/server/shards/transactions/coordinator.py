@@ -303,35 +303,32 @@ class TransactionCoordinator:
         return PACKED_COMMANDS.issuperset(view.cluster_version(shard.number) for shard in view.directory.live_shards)
 
     def _old_shards(self) -> list[int]:
-        """Return the shards that know no open rounds. An old release reports a leader, but no version."""
-        view = self._view
-        numbers = (item.number for item in view.directory.live_shards)
-        others = (view.shard(number) for number in numbers if view.cluster_version(number) not in OPEN_ROUNDS)
-        return [item.number for item in others if item and (item.leader or view.cluster_version(item.number))]
+        """Return the shards that are known to lack open rounds, and ask those whose version is unknown."""
+        view, old = self._view, []
+        for shard in view.directory.live_shards:
+            if not view.has_heard_version(shard.number):
+                self._gossip.refresh(shard.number)
+            elif view.cluster_version(shard.number) not in OPEN_ROUNDS:
+                old.append(shard.number)
+        return old
+
+    def _require_open_rounds(self, *shards: int) -> None:
+        """Check the shards that a plan uses, because it has assumed that those of unknown version are not old."""
+        for shard in shards:
+            if self._view.cluster_version(shard) not in OPEN_ROUNDS:
+                self._gossip.refresh(shard)
+                raise RetryError(f"this node has not heard from shard {shard}; nothing was done")
 
     async def _was_wrong_about_versions(self, attempt: Attempt, refusal: RaftKVError) -> bool:
-        """Ask the shards that count as old, if that has caused a refusal. A node that has just started may not know, or
-        may have learned better during the attempt.
-        """
+        """Ask the shards that count as old, if that has caused a refusal. They may just have been upgraded."""
         if not (isinstance(refusal, UnsupportedError) or refusal.message.endswith(NEEDS_OTHER_SLOTS)):
             return False
         for shard in self._old_shards():
             self._abort(attempt, attempt.locked)
-            await self._ask_version(shard, 0 if attempt.transaction.is_group else attempt.deadline)
+            with suppress(RaftKVError):
+                description = await self._rpc.request(shard, DESCRIBE, None, CALL_S)
+                self._view.learn_status(description.report.status, is_reported=True)
         return bool(attempt.old_shards) and not self._old_shards()
-
-    async def _ask_version(self, shard: int, deadline: float) -> None:
-        """Wait for a shard that is down if its version is unknown, because it need not be old."""
-        problem = ""
-        async for _ in self._replica.attempts(RETRY_S, deadline):
-            try:
-                self._view.learn_status((await self._rpc.request(shard, DESCRIBE, None, CALL_S)).report.status)
-            except RaftKVError as error:
-                problem = error.message
-                if error.code in _TRANSIENT and not self._view.cluster_version(shard):
-                    continue
-            return
-        raise NoLeaderError(f"{problem}; nothing was done")
 
     def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
         """Return the shard that knows the client's request, if it has one."""
@@ -352,6 +349,8 @@ class TransactionCoordinator:
         parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
+        if plan.is_open or plan.needs_same_catalog:
+            self._require_open_rounds(decider, *parts)
         if transaction.delegations:
             if decider != self._replica.state.number or not self.can_pack():  # their nodes would ask this shard
                 raise RetryError(BUSY)
@@ -503,9 +502,8 @@ class TransactionCoordinator:
         self, attempt: Attempt, plan: TransactionPlan, shard: int, part: Part, *, is_open: bool
     ) -> Answer:
         transaction = attempt.transaction
-        if is_open and not self._view.cluster_version(shard):
-            self._gossip.refresh(shard)
-            raise RetryError(f"this node has not heard from shard {shard}; nothing was done")
+        if is_open:
+            self._require_open_rounds(shard)
         held_s = self._replica.clock.monotonic() - attempt.began if plan.at_ms else 0
         order = orders.Prepare(
             attempt.id,

@@ -2,7 +2,7 @@
 
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.versions import LATEST, V10
-from tests.unit.server.shards.twin_world import TwinWorld, key_on, run
+from tests.unit.server.shards.twin_world import TwinWorld, forget_version, key_on, run
 
 
 def test_nothing_is_dropped_until_all_shards_have_the_version_and_the_same_indexes(monkeypatch):
@@ -25,6 +25,9 @@ def test_nothing_is_dropped_until_all_shards_have_the_version_and_the_same_index
 
     define(b"SCRIPT FLUSH", (1, 2))
     monkeypatch.setattr(world.node(0).view, "cluster_version", lambda shard: V10 if shard == 2 else LATEST)
+    assert ("cluster version 11" in run(world, ["FT.DROP", "x"]).message, keys()) == (True, [2, 2, 2])
+
+    forget_version(world, 2)
     assert ("cluster version 11" in run(world, ["FT.DROP", "x"]).message, keys()) == (True, [2, 2, 2])
 
     monkeypatch.undo()

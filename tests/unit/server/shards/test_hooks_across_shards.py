@@ -5,7 +5,16 @@ import pytest
 from raftkv.errors import NEEDS_OTHER_SLOTS
 from raftkv.hooks.table import HookTable
 from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX
-from tests.unit.server.shards.twin_world import TwinWorld, direct, finish, key_on, run, start
+from tests.unit.server.shards.twin_world import (
+    TwinWorld,
+    direct,
+    finish,
+    forget_version,
+    hear_without_version,
+    key_on,
+    run,
+    start,
+)
 
 LIBRARY = """#!lua name=hooks
 redis.register_function('no', function() return redis.error_reply('no') end)
@@ -191,3 +200,13 @@ def test_moving_a_member_to_a_set_that_has_it_runs_no_hook_there(world, others):
     world.load(["SADD", source, "a", *others], ["SADD", target, "a", *others])
     hook(world, "key*", "AFTER", "audit")
     assert world.compare(["SMOVE", source, target, "a"]) == 1
+
+
+@pytest.mark.parametrize("lose_version", [forget_version, hear_without_version])
+@pytest.mark.parametrize("shard", [1, 2])
+def test_a_hook_sees_the_whole_command_while_a_shards_version_is_unknown(world, lose_version, shard):
+    first, second, _ = keys_on_each(world)
+    world.load(["SET", first, 1])
+    hook(world, "key*", "BEFORE", "no", "RENAME")
+    lose_version(world, shard)
+    assert world.compare(["RENAME", first, second]).code == "REJECTED"

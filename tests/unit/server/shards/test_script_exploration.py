@@ -9,7 +9,7 @@ import pytest
 from raftkv.commands.registry import TABLE
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS, LimitError
-from raftkv.server.shards.messages import ShardStatus
+from raftkv.server.shards import control
 from raftkv.server.shards.transactions import evaluation, exploration
 from raftkv.server.shards.transactions.calls import Call
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
@@ -17,7 +17,17 @@ from raftkv.server.shards.transactions.values import SMALL_ELEMENTS_MAX, VALUE_B
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards import harness
 from tests.unit.server.shards.harness import World
-from tests.unit.server.shards.twin_world import TwinWorld, direct, finish, key_on, owner, run, start
+from tests.unit.server.shards.twin_world import (
+    TwinWorld,
+    direct,
+    finish,
+    forget_version,
+    hear_without_version,
+    key_on,
+    owner,
+    run,
+    start,
+)
 
 START_JOB = """
 local id = redis.call('LPOP', KEYS[1])
@@ -25,6 +35,7 @@ redis.call('HSET', 'job:' .. id, 'state', 'started')
 redis.call('RPUSH', 'started', id)
 return {id, redis.call('HGET', 'job:' .. id, 'state')}
 """
+LEAVES_ITS_SLOT = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
 BACKLOG = [b"%d" % number for number in range(60_000)]
 """More than can be copied."""
 
@@ -392,24 +403,35 @@ def test_a_script_cannot_ask_to_be_run_again(world):
 def test_a_script_is_not_refused_if_the_last_upgrade_becomes_known_during_its_attempt(world, monkeypatch):
     answers = [[1], [1]]  # the first attempt only finds that the script leaves its slot
     monkeypatch.setattr(TransactionCoordinator, "_old_shards", lambda _self: answers.pop() if answers else [])
-    text = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
-    assert run(world, ["EVAL", text, 1, key_on(world, 0), key_on(world, 1)]) == 1
+    assert run(world, ["EVAL", LEAVES_ITS_SLOT, 1, key_on(world, 0), key_on(world, 1)]) == 1
     assert not answers
 
 
-@pytest.mark.parametrize("down_s", [1, 60])
-def test_a_shard_that_is_down_is_not_taken_for_an_old_release(world, monkeypatch, down_s):
-    keys, view = (key_on(world, 0), key_on(world, 2)), world.node(0).view
-    world.unreachable.add(world[1].cluster_id)
-    world[1].nodes[0].up = False
-    # After a restart, a node can learn a shard's leader before its version.
-    view.learn_status(ShardStatus(1, world[1].term, world[1].leader, world[1].members()))
-    monkeypatch.setattr(view, "learn_silence", lambda *_: None)
-    world.later(down_s, lambda: (world.unreachable.clear(), setattr(world[1].nodes[0], "up", True)))
-    reply = run(world, ["EVAL", "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])", 1, *keys])
-    if down_s == 1:
-        assert reply == 1
-    else:
-        assert reply.code == "CLUSTERDOWN"
-        assert reply.message.endswith("nothing was done")
-    assert [direct(world, "GET", key) for key in keys] == [b"1" if down_s == 1 else None] * 2
+def stop(world, shard):
+    world.unreachable.add(world[shard].cluster_id)
+    world[shard].nodes[0].up = False
+
+
+@pytest.mark.parametrize("lose_version", [forget_version, hear_without_version])
+def test_a_shard_that_is_down_is_not_taken_for_an_old_release(world, monkeypatch, lose_version):
+    keys = key_on(world, 0), key_on(world, 2)
+    stop(world, 1)
+    lose_version(world, 1)
+    monkeypatch.setattr(world.node(0).view, "learn_silence", lambda *_: None)
+    assert run(world, ["EVAL", LEAVES_ITS_SLOT, 1, *keys]) == 1
+    assert [direct(world, "GET", key) for key in keys] == [b"1"] * 2
+
+
+def test_an_old_release_is_recognized_by_its_own_report_and_remembered_while_it_is_down(world, monkeypatch):
+    status_of = control._shard_status
+    monkeypatch.setattr(
+        control, "_shard_status", lambda n, status, version: status_of(n, status, 0 if n == 1 else version)
+    )
+    world.wait(2)
+    forget_version(world, 1)
+    keys = [key_on(world, shard) for shard in range(3)]
+    assert run(world, ["EVAL", LEAVES_ITS_SLOT, 1, keys[0], keys[1]]).message.endswith(NEEDS_OTHER_SLOTS)
+    stop(world, 1)
+    world.wait(5)
+    assert run(world, ["EVAL", LEAVES_ITS_SLOT, 1, keys[0], keys[2]]).message.endswith(NEEDS_OTHER_SLOTS)
+    assert [direct(world, "GET", key) for key in keys] == [None] * 3

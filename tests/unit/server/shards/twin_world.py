@@ -7,6 +7,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.shards import Transaction
+from raftkv.server.shards.messages import ShardStatus
 from raftkv.server.shards.tasks import Task
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import value_type_of
@@ -28,6 +29,17 @@ def direct(world, *argv):
 
 def key_on(world, shard, prefix="key"):
     return next(key for number in range(999) if owner(world, key := f"{prefix}{number}") is world[shard])
+
+
+def hear_without_version(world, shard):
+    """Give the coordinator the status that a restarted hub passes on."""
+    world.node(0).view.learn_status(ShardStatus(shard, world[shard].term, world[shard].leader, world[shard].members()))
+
+
+def forget_version(world, shard):
+    """Leave the coordinator as after its restart, when it can learn a shard's leader before its version."""
+    hear_without_version(world, shard)
+    del world.node(0).view._versions[shard]
 
 
 def start(world, *commands, via=0, **fields):
