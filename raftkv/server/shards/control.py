@@ -21,6 +21,7 @@ from raftkv.server.shards.load import LoadMeter
 from raftkv.server.shards.messages import (
     CHANGE,
     DESCRIBE,
+    VERSION,
     Change,
     Description,
     Place,
@@ -102,6 +103,7 @@ class ShardControl:
         self._tasks: dict[_Loop, Task] = {}
         self._stopped = False
         rpc.register_steps(DESCRIBE, lambda _request: self._describe())
+        rpc.register_steps(VERSION, self._read_version)
         replica.state.listeners.append(self._on_state_change)
         if replica.state.directory_number is not None:
             view.on_state_change()
@@ -209,6 +211,10 @@ class ShardControl:
             last_error=self.mover.last_error,
             incarnation=status.incarnation,
         )
+
+    async def _read_version(self, _request: None) -> int:
+        await self._replica.barrier()
+        return self._replica.machine.cluster_version
 
     async def _describe(self) -> Description:
         await self._replica.barrier()

@@ -137,6 +137,8 @@ class Update(Struct, frozen=True, array_like=True):
 REPORT: Final = Method[ShardReport, None]("report", ShardReport, None, leader_only=True, needs_data=False)
 POLL: Final = Method[Poll, Update]("poll", Poll, Update, leader_only=True, needs_data=False)
 DESCRIBE: Final = Method[None, Description]("describe", None, Description, leader_only=True)
+VERSION: Final = Method[None, int]("version", None, int, leader_only=True)
+"""Reads the shard's cluster version linearizably. Releases before cluster version 11 lack it."""
 
 # ---------------------------------------------------------------- moves
 TargetOrder: TypeAlias = AdvanceTime | Enlist | Stage | Take | Discard

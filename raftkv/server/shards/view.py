@@ -55,7 +55,7 @@ class ClusterView:
         self._directories: dict[int, Directory] = {}
         self._statuses: dict[int, ShardStatus] = {}
         self._versions: dict[int, int] = {}
-        """The last known cluster version of each shard. It is 0 for a release that reports none."""
+        """The highest known cluster version of each shard. It is 0 for a release that reports none."""
         self._hints = SlotMap()
         self._ranges: list[SlotRange] | None = None
         self._owners: tuple[object, array[int]] = None, array("H")
@@ -136,11 +136,12 @@ class ClusterView:
 
     def cluster_version(self, number: int) -> int:
         """Return a cluster version that a shard has reached, or 0 if none is known."""
-        return self._versions.get(number, 0)
+        is_own = number == self._replica.state.directory_number
+        return max(self._versions.get(number, 0), self._replica.machine.cluster_version if is_own else 0)
 
     def has_heard_version(self, number: int) -> bool:
         """Return whether a shard's version is known. A :meth:`cluster_version` of 0 then means an old release."""
-        return number in self._versions
+        return number in self._versions or number == self._replica.state.directory_number
 
     def identity(self, number: int) -> ShardIdentity:
         """Return what a node must be in order to answer for a shard."""
@@ -195,14 +196,17 @@ class ClusterView:
                     for known in self._statuses, self._status_serials, self._versions, self.reports:
                         known.pop(shard.number, None)
 
-    def learn_status(self, status: ShardStatus, *, is_reported: bool = False) -> None:
-        """Record a status. Unless the shard itself has reported it, a version of 0 only means that the sender knows none."""
+    def learn_version(self, number: int, version: int) -> None:
+        """Record a shard's version, or 0 for an old release. A node that replays its log reports earlier versions."""
+        self._versions[number] = version and max(version, self._versions.get(number, 0))
+
+    def learn_status(self, status: ShardStatus) -> None:
         known, now = self._statuses.get(status.number), self._replica.clock.monotonic()
         if known is not None and status.term < known.term and now < self.heard_at[status.number] + TERM_TRUST_S:
             return
         self.heard_at[status.number] = now
-        if status.cluster_version or is_reported:
-            self._versions[status.number] = status.cluster_version
+        if status.cluster_version:  # otherwise the sender may only know none
+            self.learn_version(status.number, status.cluster_version)
         if status != known:
             self._statuses[status.number], self._status_serials[status.number] = status, self._advance()
 
@@ -242,7 +246,8 @@ class ClusterView:
         if self.identity(number).incarnation not in ("", report.incarnation):
             return
         if number != self._replica.state.directory_number:
-            self.learn_status(report.status, is_reported=True)
+            self.learn_version(number, report.status.cluster_version)
+            self.learn_status(report.status)
         self.learn_ranges(report.ranges)
         known = self.reports.get(number)
         self.reports[number] = report

@@ -8,7 +8,7 @@ logged. If its answer is lost, ``Resolve`` gives the outcome. An attempt that ha
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -46,7 +46,7 @@ from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.routing.retries import Retries
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.gossip import Gossip
-from raftkv.server.shards.messages import DESCRIBE
+from raftkv.server.shards.messages import VERSION
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
 from raftkv.server.shards.tasks import Operation, Steps, Task, gather
@@ -205,7 +205,10 @@ class TransactionCoordinator:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
                     self.counters.unknown += not error.definite
                     raise
-                if _may_overcome(transaction, error, findings) or await self._was_wrong_about_versions(attempt, error):
+                if _may_overcome(transaction, error, findings):
+                    continue
+                needs_upgrade = isinstance(error, UnsupportedError) or error.message.endswith(NEEDS_OTHER_SLOTS)
+                if needs_upgrade and await self._is_upgrade_complete(attempt):
                     continue
                 error.with_traceback(None)  # or a cycle with this frame would keep the attempt's values
                 refusal = self._original_error(transaction, error) if timeouts.is_unanswered else error
@@ -312,23 +315,33 @@ class TransactionCoordinator:
                 old.append(shard.number)
         return old
 
-    def _require_open_rounds(self, *shards: int) -> None:
-        """Check the shards that a plan uses, because it has assumed that those of unknown version are not old."""
+    async def _require_versions(self, attempt: Attempt, shards: Iterable[int]) -> None:
+        """End an attempt that uses a shard of unknown version, because its plan has assumed that the shard is not old."""
         for shard in shards:
-            if self._view.cluster_version(shard) not in OPEN_ROUNDS:
-                self._gossip.refresh(shard)
+            if not self._view.has_heard_version(shard):
+                self._abort(attempt, attempt.locked)
+                if not await self._ask_version(shard):
+                    await self._await_leader(shard, 0 if attempt.transaction.is_group else attempt.deadline)
                 raise RetryError(f"this node has not heard from shard {shard}; nothing was done")
 
-    async def _was_wrong_about_versions(self, attempt: Attempt, refusal: RaftKVError) -> bool:
-        """Ask the shards that count as old, if that has caused a refusal. They may just have been upgraded."""
-        if not (isinstance(refusal, UnsupportedError) or refusal.message.endswith(NEEDS_OTHER_SLOTS)):
-            return False
-        for shard in self._old_shards():
+    async def _is_upgrade_complete(self, attempt: Attempt) -> bool:
+        """Return whether the shards that the attempt's plan took for old have been upgraded since their last reports."""
+        for shard in attempt.old_shards:
             self._abort(attempt, attempt.locked)
-            with suppress(RaftKVError):
-                description = await self._rpc.request(shard, DESCRIBE, None, CALL_S)
-                self._view.learn_status(description.report.status, is_reported=True)
-        return bool(attempt.old_shards) and not self._old_shards()
+            await self._ask_version(shard)
+            if self._view.cluster_version(shard) not in OPEN_ROUNDS:
+                return False
+        return bool(attempt.old_shards)
+
+    async def _ask_version(self, shard: int) -> bool:
+        """Return whether the shard has answered."""
+        try:
+            self._view.learn_version(shard, await self._rpc.request(shard, VERSION, None, CALL_S))
+        except RaftKVError as error:
+            if not is_unsupported(error):
+                return False
+            self._view.learn_version(shard, 0)
+        return True
 
     def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
         """Return the shard that knows the client's request, if it has one."""
@@ -349,8 +362,9 @@ class TransactionCoordinator:
         parts, attempt.is_despite_oom = _with_watches(plan.parts, transaction), plan.is_despite_oom
         fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
-        if plan.is_open or plan.needs_same_catalog:
-            self._require_open_rounds(decider, *parts)
+        await self._require_versions(attempt, [decider, *parts])
+        if plan.skips_hooks and await self._is_upgrade_complete(attempt):
+            raise RestartError("")
         if transaction.delegations:
             if decider != self._replica.state.number or not self.can_pack():  # their nodes would ask this shard
                 raise RetryError(BUSY)
@@ -502,8 +516,9 @@ class TransactionCoordinator:
         self, attempt: Attempt, plan: TransactionPlan, shard: int, part: Part, *, is_open: bool
     ) -> Answer:
         transaction = attempt.transaction
-        if is_open:
-            self._require_open_rounds(shard)
+        await self._require_versions(attempt, [shard])
+        if is_open and self._view.cluster_version(shard) not in OPEN_ROUNDS:
+            raise RetryError(f"shard {shard} has not reached cluster version 11; nothing was done")
         held_s = self._replica.clock.monotonic() - attempt.began if plan.at_ms else 0
         order = orders.Prepare(
             attempt.id,

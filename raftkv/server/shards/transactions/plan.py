@@ -85,6 +85,8 @@ class TransactionPlan:
                 "an index can be dropped with its keys only when every shard has cluster version 11; nothing was done. "
                 "Delete the keys, then use FT.DROPINDEX without DD"
             )
+        self.skips_hooks = findings is None and self._has_hooks_to_run(calls)
+        """Whether the hooks will see only each shard's part of a command."""
         self._seed, self._time_us = seed, 0
         self._has_request = transaction.session is not None or transaction.once is not None
         self._exploration: Exploration | None = None

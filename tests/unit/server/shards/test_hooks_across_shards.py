@@ -10,8 +10,10 @@ from tests.unit.server.shards.twin_world import (
     direct,
     finish,
     forget_version,
+    hear_of_replay,
     hear_without_version,
     key_on,
+    miss_upgrade,
     run,
     start,
 )
@@ -202,9 +204,9 @@ def test_moving_a_member_to_a_set_that_has_it_runs_no_hook_there(world, others):
     assert world.compare(["SMOVE", source, target, "a"]) == 1
 
 
-@pytest.mark.parametrize("lose_version", [forget_version, hear_without_version])
-@pytest.mark.parametrize("shard", [1, 2])
-def test_a_hook_sees_the_whole_command_while_a_shards_version_is_unknown(world, lose_version, shard):
+@pytest.mark.parametrize("lose_version", [forget_version, hear_without_version, hear_of_replay, miss_upgrade])
+@pytest.mark.parametrize("shard", [0, 1, 2])
+def test_a_hook_sees_the_whole_command_whatever_the_coordinator_has_heard_of_versions(world, lose_version, shard):
     first, second, _ = keys_on_each(world)
     world.load(["SET", first, 1])
     hook(world, "key*", "BEFORE", "no", "RENAME")

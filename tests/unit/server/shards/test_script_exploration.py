@@ -10,6 +10,7 @@ from raftkv.commands.registry import TABLE
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import NEEDS_OTHER_SLOTS, LimitError
 from raftkv.server.shards import control
+from raftkv.server.shards.messages import VERSION
 from raftkv.server.shards.transactions import evaluation, exploration
 from raftkv.server.shards.transactions.calls import Call
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
@@ -422,11 +423,23 @@ def test_a_shard_that_is_down_is_not_taken_for_an_old_release(world, monkeypatch
     assert [direct(world, "GET", key) for key in keys] == [b"1"] * 2
 
 
+@pytest.mark.parametrize("down_s", [1, 60])
+def test_a_transaction_waits_for_a_shard_of_unknown_version(world, down_s):
+    keys = key_on(world, 0), key_on(world, 1)
+    stop(world, 1)
+    forget_version(world, 1)
+    world.later(down_s, lambda: (world.unreachable.clear(), setattr(world[1].nodes[0], "up", True)))
+    reply = run(world, ["EVAL", LEAVES_ITS_SLOT, 1, *keys])
+    assert reply == 1 if down_s == 1 else reply.code == "CLUSTERDOWN"
+    assert [direct(world, "GET", key) for key in keys] == [b"1" if down_s == 1 else None] * 2
+
+
 def test_an_old_release_is_recognized_by_its_own_report_and_remembered_while_it_is_down(world, monkeypatch):
     status_of = control._shard_status
     monkeypatch.setattr(
         control, "_shard_status", lambda n, status, version: status_of(n, status, 0 if n == 1 else version)
     )
+    monkeypatch.delitem(world.node(1).control.rpc._handlers, VERSION.name)
     world.wait(2)
     forget_version(world, 1)
     keys = [key_on(world, shard) for shard in range(3)]

@@ -15,6 +15,7 @@ from tests.unit.machine.test_shard_transactions import Participant, attempt
 from tests.unit.server.shards.harness import World
 from tests.unit.server.shards.test_transaction_limits import run
 from tests.unit.server.shards.test_transaction_recovery import key_in
+from tests.unit.server.shards.twin_world import forget_version
 
 MIB = 1 << 20
 
@@ -63,6 +64,13 @@ def test_replies_that_are_too_large_only_together_change_nothing(world, is_once)
     reply = run(
         world, [*([b"INCR", key] for key in world.counters), [b"MGET", *world.keys * (3 if is_once else 7)]], once
     )
+    assert b"nothing was done" in reply[:200]
+    assert run(world, [[b"EXISTS", *world.counters]]) == b"*1\r\n:0\r\n"
+
+
+def test_the_limit_on_replies_holds_before_the_coordinator_has_heard_a_shards_version(world):
+    forget_version(world, 1)
+    reply = run(world, [*([b"INCR", key] for key in world.counters), [b"MGET", *world.keys * 7]])
     assert b"nothing was done" in reply[:200]
     assert run(world, [[b"EXISTS", *world.counters]]) == b"*1\r\n:0\r\n"
 

@@ -11,7 +11,7 @@ from raftkv.server.shards.messages import ShardStatus
 from raftkv.server.shards.tasks import Task
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V10
 from tests.unit.server.shards.harness import World
 
 
@@ -31,9 +31,21 @@ def key_on(world, shard, prefix="key"):
     return next(key for number in range(999) if owner(world, key := f"{prefix}{number}") is world[shard])
 
 
-def hear_without_version(world, shard):
+def hear_without_version(world, shard, version=0):
     """Give the coordinator the status that a restarted hub passes on."""
-    world.node(0).view.learn_status(ShardStatus(shard, world[shard].term, world[shard].leader, world[shard].members()))
+    group = world[shard]
+    world.node(0).view.learn_status(ShardStatus(shard, group.term, group.leader, group.members(), version))
+
+
+def hear_of_replay(world, shard):
+    """Give the coordinator the status of a node that replays the entries from before its upgrade."""
+    hear_without_version(world, shard, V10)
+
+
+def miss_upgrade(world, shard):
+    """Leave the coordinator as just after the shard's version has risen."""
+    forget_version(world, shard)
+    hear_of_replay(world, shard)
 
 
 def forget_version(world, shard):
