@@ -135,6 +135,7 @@ PEER_MESSAGES: Final = {
     b"K": since(V3),  # analytics
     b"P": since(V3),  # pub/sub
     b"M": since(V3),  # memory reports
+    b"W": since(V3),  # deliveries to blocked clients
     b"L": since(V11),  # link reports
     b"I": since(V11),  # the interests of watchers
 }

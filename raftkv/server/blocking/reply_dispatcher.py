@@ -292,26 +292,30 @@ class ReplyDispatcher:
             for client, sequence, index in message.delivered:  # a relayed announcement may be out of date
                 known[client] = max((sequence, index), known.get(client, (0, 0)))
         if message.is_relayed:
-            self._known_since.setdefault(message.origin, message.before)
+            if message.origin not in self._known_since:  # it must not displace an origin that is connected
+                self._known_since = {message.origin: message.before} | self._known_since
         elif message.before:
             self._known_since[message.origin] = max(self._known_since.get(message.origin, 0), message.before)
         if message.origin == self._clients.origin:  # otherwise it is for an earlier incarnation
             self._deliver(message.replies)
             self._confirm_deliveries()
 
-    def resend_deliveries(self, node: str) -> None:
+    def resend_deliveries(self, node: str, *, of_all_origins: bool = True) -> None:
         """Tell ``node``, which has just reconnected, which replies to blocking commands are known to have been
         delivered to their clients.
 
         ``node`` may have missed the earlier announcements of those deliveries, or forgotten them in a restart.
+        ``of_all_origins`` includes those without blocked clients, whose commands may be in entries not yet applied here.
         """
         if self._last_delivered:
             self._leadership.send(node, _encode_message(Message(self._clients.origin, before=self._last_delivered)))
-        for origin in [item for item in self._machine.blocked.by_origin if item in self._known_since]:
+        for origin, since in reversed(self._known_since.items()):
+            if not (of_all_origins or origin in self._machine.blocked.by_origin):
+                continue
             delivered = [
                 (client, sequence, index) for client, (sequence, index) in self._delivered.get(origin, {}).items()
             ]
-            message = Message(origin, [], delivered, self._known_since[origin], is_relayed=True)
+            message = Message(origin, [], delivered, since, is_relayed=True)
             self._leadership.send(node, _encode_message(message))
 
     def track_origin(self, origin: bytes) -> None:
@@ -321,7 +325,7 @@ class ReplyDispatcher:
         replies were delivered if the node dies.
         """
         self._known_since[origin] = self._known_since.pop(origin, 0)
-        if len(self._known_since) > MAX_ORIGINS:
+        while len(self._known_since) > MAX_ORIGINS:
             del self._known_since[next(iter(self._known_since))]
 
     # ------------------------------------------------------------ unreachable origins

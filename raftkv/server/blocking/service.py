@@ -90,7 +90,7 @@ class BlockingService(Component):
             # nothing.
             if self._raft.links.both_ways(peer):
                 self.dispatcher.track_origin(origin_name(peer, info.boot_id))
-            self.dispatcher.resend_deliveries(peer)
+            self.dispatcher.resend_deliveries(peer, of_all_origins=self._raft.can_send(peer, BLOCKING_MARK))
         if peer == self._raft.leader_id:
             self.clients.resubmit_all()
 

@@ -15,7 +15,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, BlockedRequest, BlockingService, ReplyDispatcher
-from raftkv.server.blocking.reply_dispatcher import MAX_REPLY_BYTES, Message
+from raftkv.server.blocking.reply_dispatcher import MAX_ORIGINS, MAX_REPLY_BYTES, Message
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT
 
 REPLY = (b"*2\r\n$1\r\nq\r\n$1\r\na\r\n",) * 2
@@ -350,20 +350,33 @@ def test_a_delivery_from_before_a_reconnect_is_not_put_back(leader: Leader) -> N
     assert leader.elements() == []
 
 
-def test_a_restarted_leader_learns_deliveries_from_its_peers(leader: Leader) -> None:
+@pytest.mark.parametrize("has_applied", [True, False])
+def test_a_restarted_leader_learns_deliveries_from_its_peers(leader: Leader, has_applied: bool) -> None:
     leader.began = 9
     leader.dispatcher._known_since.clear()
     leader.apply(block_group(b"n2/b", 2, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
     leader.do("RPUSH q a b")
     witness = Leader()
     witness.dispatcher.track_origin(b"n2/b")
-    witness.apply(block_group(b"n2/b", 1, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
+    if has_applied:
+        witness.apply(block_group(b"n2/b", 1, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
     witness.dispatcher.on_message(BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", delivered=[(1, 1, 6)])))
     witness.dispatcher.resend_deliveries("n1")
     leader.dispatcher.on_message(witness.sent[0])
     leader.states[b"n2/b"] = "ended"
     assert leader.step() == ["OVER n2/b 0 1 1"]
     assert leader.elements() == [b"b"]
+
+
+def test_relayed_origins_displace_neither_a_connected_nor_a_recent_one(leader: Leader) -> None:
+    witness = Leader()
+    for run in range(MAX_ORIGINS):
+        witness.dispatcher.track_origin(b"n3/%d" % run)
+    witness.dispatcher.resend_deliveries("n1")
+    for message in witness.sent:
+        leader.dispatcher.on_message(message)
+    leader.dispatcher.track_origin(b"n4/a")
+    assert set(leader.dispatcher._known_since) == {b"n2/b", b"n4/a", *(b"n3/%d" % run for run in range(2, MAX_ORIGINS))}
 
 
 @pytest.mark.parametrize(("began", "left"), [(3, [b"a"]), (9, [])])
