@@ -190,7 +190,7 @@ class Consumer(SequentialClient):
         self._connection: tuple[SimMember, int, int] | None = None
         """The current connection: node, node incarnation and connection id."""
         self._request: BlockedRequest | None = None
-        self._since = self._disconnect_rate = 0.0
+        self._since = self._paused_s = self._disconnect_rate = 0.0
 
     def next(self) -> None:
         self.busy = True
@@ -211,7 +211,8 @@ class Consumer(SequentialClient):
     def _start(self) -> None:
         assert self._connection is not None
         member, _, number = self._connection
-        self._since, self._disconnect_rate = self.world.scheduler.now, self.rng.choice(DISCONNECT_RATES)
+        self._since, self._paused_s = self.world.scheduler.now, member.paused_s
+        self._disconnect_rate = self.rng.choice(DISCONNECT_RATES)
         timeout_ms = 0 if self.world.draining else self.rng.choice(TIMEOUTS_MS)
         argv = [self.rng.choice((b"BLPOP", b"BRPOP")), KEY, b"%g" % (timeout_ms / 1000)]
         self._request = request = BlockedRequest(argv, 0, timeout_ms, partial(self._done, member, timeout_ms), ignore)
@@ -246,14 +247,14 @@ class Consumer(SequentialClient):
         """Check periodically on the blocked ``request``. Give it up if its node has crashed, and sometimes at random to
         simulate a disconnect. Raise Violation if it is still blocked too long after its timeout.
         """
-        world, now = self.world, self.world.scheduler.now
+        world = self.world
         if request is not self._request or self._connection is None:
             return
         member, incarnation, _ = self._connection
         if member.incarnation != incarnation or (not world.draining and self.rng.random() < self._disconnect_rate):
             self._leave()
             return
-        late_s = now - self._since - request.timeout_ms / 1000
+        late_s = self._waited_s(member) - request.timeout_ms / 1000
         is_calm = self._since > world.healed_s + CALM_S
         if request.timeout_ms and late_s > SLACK_S + (0.0 if is_calm else world.timing.request_s):
             raise Violation(
@@ -261,6 +262,10 @@ class Consumer(SequentialClient):
             )
         self.busy = bool(request.timeout_ms)
         world.scheduler.after(POLL_S, self._poll, request)
+
+    def _waited_s(self, member: SimMember) -> float:
+        """Return the age of the current request, without the time in which its node was paused and could not reply."""
+        return self.world.scheduler.now - self._since - (member.paused_s - self._paused_s)
 
     def _leave(self) -> None:
         assert self._connection is not None
@@ -313,7 +318,7 @@ class BatchingConsumer(Consumer):
 
     def join(self, batch: SimBatch) -> None:
         """Wait for a row of ``batch``. The first check may come before the batch has committed."""
-        self.batch, self._since = batch, self.world.scheduler.now
+        self.batch, self._since, self._paused_s = batch, self.world.scheduler.now, batch.member.paused_s
         self._disconnect_rate = 2 * self.rng.choice(DISCONNECT_RATES)
         self.world.scheduler.after(0.01 * self.rng.random(), self._poll_batch, batch)
 
@@ -326,7 +331,7 @@ class BatchingConsumer(Consumer):
             self._leave()
             return
         limit_s = PIPELINE_GRACE_S if row.size > 1 else row.timeout_ms / 1000
-        late_s = world.scheduler.now - self._since - limit_s - world.timing.request_s
+        late_s = self._waited_s(batch.member) - limit_s - world.timing.request_s
         if limit_s and late_s > SLACK_S and not world.storming and self._since > world.healed_s:
             raise Violation("late timeout", f"{self.name} at {batch.member.id} is in a batch {late_s:.3f} s too long")
         world.scheduler.after(POLL_S, self._poll_batch, batch)
