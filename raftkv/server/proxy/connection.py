@@ -201,12 +201,7 @@ class ProxyDispatcher(Dispatcher):
 
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
         pinned, self._pinned = self._pinned, None
-        is_refused_here = isinstance(value, RaftKVError) and (
-            value.code == CrossSlotError.code
-            or (self.node.shards.enabled and value.message.endswith(NEEDS_OTHER_SLOTS))
-        )
-        if isinstance(value, MovedError) or (is_refused_here and resolved.command.blocking is not None):
-            # It blocked before the cluster was sharded.
+        if isinstance(value, RaftKVError) and self._was_refused_here(resolved, value):
             self.connection.put_back([pinned or resolved.argv], None, None if pinned else resolved)
             return
         super().finish(resolved, started, value)
@@ -214,6 +209,13 @@ class ProxyDispatcher(Dispatcher):
             self._transactions.release()
         if self._subscriptions is not None and resolved.command.name.endswith(("UNSUBSCRIBE", "RESET")):
             self._subscriptions.repair()
+
+    def _was_refused_here(self, resolved: ResolvedCommand, error: RaftKVError) -> bool:
+        """Return whether this shard has refused a command that started before the node knew that it is a shard."""
+        is_cross_slot = self.node.shards.enabled and error.message.endswith(NEEDS_OTHER_SLOTS)
+        if resolved.command.blocking is not None:
+            return isinstance(error, MovedError) or is_cross_slot or error.code == CrossSlotError.code
+        return isinstance(error, MovedError) or (is_cross_slot and resolved.command.name == "WATCH")
 
     # ------------------------------------------------------------ admit
     @property
