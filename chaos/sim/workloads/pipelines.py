@@ -2,8 +2,8 @@
 
 Each client appends to its own list, so the final check finds lost, duplicated or reordered writes
 (:func:`chaos.sim.checkers.history.check_list`). Each reply must be the list's length at that write. An unknown outcome
-is allowed only if the request timed out, or if the client's node crashed, or if that node was deposed as leader and
-cannot learn whether the entries that it proposed were committed.
+is allowed only if the request timed out, or if the client's node crashed or halted, or if it was deposed as leader
+and cannot learn whether the entries that it proposed were committed.
 
 Beside each pipelining client, a few others wait for their replies before they send more. Their writes travel in shared
 batches (:mod:`raftkv.server.client_state.shared_batch`).
@@ -198,5 +198,6 @@ class _Client:
             world.history.unknown += 1
             self._lengths.pop(key, None)
             self._list += 1
-            if push.took_s < world.timing.request_s and outcome.message not in _EXCUSED:
+            is_excused = outcome.message in _EXCUSED or self._member.replica.core.halted  # a removed node halts
+            if push.took_s < world.timing.request_s and not is_excused:
                 raise Violation("failover noticed", f"{push.element.token!r} after {push.took_s:.2f} s: {outcome}")
