@@ -130,12 +130,24 @@ class Clients(ExitStack):
 
     def catch_up_from_a_snapshot(self, log_mib=20):
         cluster = self.target.cluster[0]
-        leader = self.enter_context(cluster.connect(cluster.leader(), TIMEOUT_S))
+        leader = self.enter_context(cluster.connect(node := cluster.leader(), TIMEOUT_S))
+
+        def index(field):
+            return int(cluster.status(node, field)[field])
+
+        def is_compacted():
+            """With tiering, the leader may keep all these writes until the follower has been silent for a minute."""
+            leader.request("DEL", "absent")
+            leader.call("COMPACT")
+            return index("first_index") > first_missing
+
         cluster.pause(follower := cluster.follower())
+        first_missing = index("last_index") + 1
         for _ in range(3):
             for number in range(log_mib):
                 leader.request("DEL", Random(number).randbytes(MIB))
             wait_until(lambda: not isinstance(leader.call("SAVE"), ErrorText), "a snapshot", TIMEOUT_S)
+        wait_until(is_compacted, "the compaction", TIMEOUT_S)
         cluster.resume(follower)
         wait_until(lambda: "installed the leader's" in cluster.log(follower, 1000), "the installation", TIMEOUT_S)
         cluster.wait_converged(TIMEOUT_S)
