@@ -139,7 +139,7 @@ def show(results: Results, console: Console) -> None:
     console.print()
     console.print("  ".join(f"{name} {value}" for name, value in machine().items()))
     console.print("; ".join(f"{name}: {version}" for name, version in results.versions.items()))
-    figures = Table("system", "figure", "median", "worst", "values", title="Single figures")
+    figures = Table("system", "figure", "median", "maximum", "values", title="Single figures")
     for name, values in results.figures.items():
         system, _, figure = name.partition("/")
         figures.add_row(system, figure, f"{statistics.median(values):.3f}", f"{max(values):.3f}", str(len(values)))
