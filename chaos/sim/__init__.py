@@ -7,5 +7,5 @@ The simulator runs the production :class:`raftkv.consensus.replica.Replica`,
 
 All randomness is seeded by (seed, profile, number of nodes), all events come from one queue ordered by (virtual time,
 creation order), and nothing iterates in hash order. A seed therefore produces the same trace and trace hash in any
-process. See ``raftkv sim --help`` for usage.
+process with the same implementation of :mod:`raftkv.fast`. See ``raftkv sim --help`` for usage.
 """
