@@ -35,9 +35,10 @@ LATE_S: Final = 0.05
 """A reply is late after this long."""
 CHECK_S_MAX: Final = 0.5
 """A late batch is checked for timeouts and disconnected clients at intervals that grow to this. Under overload, all are late."""
-SLOT_IDLE_S: Final = 5.0
-"""A client's last reply is removed from the state machine when the client has not blocked again for this long."""
-SWEEP_S: Final = 1.0
+SLOT_IDLE_S: Final = 0.1
+"""A client's next blocking command confirms its last reply. If none comes for this long, the delivery is logged by itself.
+Until then, a leader that has missed the announcement would put the elements back if this node exited.
+"""
 TIMER_S_MAX: Final = 10.0
 """The longest timer. Timers outlive their commands, and a busy consumer with long timeouts must not pile them up."""
 
@@ -151,7 +152,6 @@ class BlockedClients:
         self._slots: dict[int, ClientSlot] = {}
         self._batch_slots: list[ClientSlot] = []
         """The slots whose batches have ended, for reuse. Some may have been released since."""
-        self._sweeps_at = 0.0
         self._term = 0
         self._releasing: dict[int, int] = {}
         """Slots to remove from the state machine, each with the sequence number of its last received reply."""
@@ -227,7 +227,7 @@ class BlockedClients:
             self.release(client)
 
     def confirm(self, number: int) -> None:
-        """Log now, instead of at the next sweep, whether the client of the slot ``number`` received its last reply.
+        """Log now, instead of after SLOT_IDLE_S, whether the client of the slot ``number`` received its last reply.
 
         Nothing is needed while the client has a command in flight: it awaits that reply, or has confirmed it.
         """
@@ -440,17 +440,14 @@ class BlockedClients:
     def step(self, term: int) -> None:
         """Resubmit the blocked commands if the Raft term has changed, because the old leader's replies are lost.
 
-        Also remove the records of clients that have not blocked recently. Called periodically.
+        Also log the deliveries to clients that have not blocked again. Called periodically.
         """
         if term != self._term:
             self._term = term
             self.resubmit_all()
-        now = self._monotonic()
-        if now >= self._sweeps_at:
-            self._sweeps_at = now + SWEEP_S
-            for slot in list(self._clients.values()):
-                if slot.request is None and slot.idle_since < now - SLOT_IDLE_S:
-                    self.release(slot.client)  # the state machine need not keep its last reply
+        due = self._monotonic() - SLOT_IDLE_S
+        for slot in [slot for slot in self._clients.values() if slot.request is None and slot.idle_since < due]:
+            self.release(slot.client)
 
 
 def _has_elements(reply: EncodedReply) -> bool:

@@ -7,6 +7,10 @@ node delivered. A node that is merely silent may still deliver the replies that 
 announcements are lost because all their recipients died too, every reply that may have been sent to the dead node
 counts as delivered.
 
+A member whose link lost an announcement cannot tell that from a node that exited before it delivered. Counting such
+replies as delivered would lose elements in an ordinary crash, so they are put back, and the origin logs each delivery
+soon afterwards (:data:`raftkv.server.blocking.blocked_clients.SLOT_IDLE_S`).
+
 The leader sends the replies produced in its own term. If an origin may have missed a reply, it resubmits the request
 and takes the reply from the log.
 """

@@ -28,6 +28,8 @@ SEEDS = soak_after(1, range(2 + scaled(4)))
 REPLY_S = 20.0
 ELEMENTS_PER_KILL = 100
 THOUSAND = 1000
+JOB_S = 3.0
+"""How long a worker has its element before its node fails."""
 
 
 class Client(Wire):
@@ -255,3 +257,25 @@ def test_leader_kill_neither_loses_nor_duplicates_elements(cluster: Cluster, kil
             missing = {b"%d" % number for number in range(elements)} - taken().keys()
             assert not missing, f"not delivered: {sorted(missing)}; still queued: {producer.lrange('jobs', 0, -1)}"
         assert {element: count for element, count in taken().items() if count > 1} == {}
+
+
+def test_a_leader_that_missed_a_delivery_does_not_put_its_element_back(make_cluster) -> None:
+    cluster = make_cluster(faults=True)
+    leader = cluster.leader()
+    origin, cut_off = (node for node in range(3) if node != leader)
+    with Client(cluster.ports[origin]) as worker, Client(cluster.ports[origin]) as idle:
+        idle.block("BLPOP other 0")
+        assert worker.do("FAULT", "CUT", cluster.members[cut_off].node_id) == OK
+        worker.block("BLPOP jobs 0")
+        with cluster.connect(leader) as connection:
+            connection.request("RPUSH", "jobs", "job")
+            assert worker.read()[1][1][1] == b"job"
+            time.sleep(JOB_S)
+            cluster.pause(origin)  # so that the old leader, which knows of the delivery, does not see the exit
+            connection.request("RPUSH", "other", "undelivered")
+            connection.request("RAFT.TRANSFER", cluster.members[cut_off].node_id)
+        assert cluster.status(cut_off, "role")["role"] == "leader"
+        cluster.kill(origin)
+    with cluster.connect(cut_off) as connection:
+        wait_until(lambda: connection.request("LLEN", "other"), "the undelivered element is put back")
+        assert connection.request("LRANGE", "jobs", 0, -1) == []

@@ -198,6 +198,20 @@ def test_an_element_received_before_a_disconnect_is_not_put_back(node: Node) -> 
     assert [text for text, _ in node.directives] == ["LEAVE n1/a 1 1"]
 
 
+def test_a_delivery_is_logged_within_two_steps_unless_its_client_blocks_again(node: Node) -> None:
+    for client in (1, 2):
+        node.wait(client)
+        node.settle()
+        node.clients.deliver(client, 1, REPLY)
+    node.run(0.09)
+    node.clients.step(0)
+    node.wait(2)
+    assert node.settle().startswith("ASK n1/a 2 2")
+    node.run(0.1)
+    node.clients.step(0)
+    assert [text for text, _ in node.directives] == ["LEAVE n1/a 1 1"]
+
+
 def test_an_idle_slot_is_released(node: Node) -> None:
     node.wait(1)
     node.wait(2)
