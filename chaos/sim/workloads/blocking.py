@@ -13,9 +13,9 @@ In a profile with ``pop_batches``, the consumers of a node first try their pops 
 pushes an element, so a batch that ran twice would deliver that element twice.
 
 The check allows two exceptions. A node notifies its peers when it delivers an element to a consumer, so that they can
-requeue the undelivered elements if the node crashes. If the node is partitioned and crashes before the peers are
-notified, the element is delivered again. If a node and all its connected peers crash together, nobody knows which
-elements the node delivered. Those elements are not requeued.
+requeue the undelivered elements if the node crashes. If the node is partitioned and crashes before it has notified the
+peers or logged the delivery, the element is delivered again. If a node and all its connected peers crash together, nobody
+knows which elements the node delivered. Those elements are not requeued.
 """
 
 from __future__ import annotations
