@@ -27,6 +27,7 @@ from raftkv.fast import ClientSocket, split_replies
 from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.client_state import PendingRequest
+from raftkv.versions import FORWARDING_SESSIONS
 
 WINDOW: Final = 6
 """The maximum number of outstanding writes per client."""
@@ -105,6 +106,8 @@ class Pipeliner:
             client.check()
         if not member.up or world.draining or member.busy_until > world.scheduler.now:
             return
+        if member.machine.cluster_version not in FORWARDING_SESSIONS:
+            return  # a real node takes no writes before its first read barrier, and so before it has replayed its log
         for _ in range(min(rng.randint(1, 3), WINDOW - len(self._pipelining.pending))):
             member.call(member.server.forwarder.submit, self._pipelining.push())
         if rng.random() < BATCH_PROBABILITY:
