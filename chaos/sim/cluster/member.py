@@ -158,6 +158,7 @@ class SimMember:
         self.tier: SimTier | None = None
         self.connected_origins: dict[bytes, int] = {}
         self.unwitnessed: list[bytes] = []
+        self.exits_declared: dict[bytes, list[set[bytes]]] = {}
         self.waiting: dict[int, Done] = {}
         self._linked_for: tuple[str, ...] = ()
         self._boots: dict[str, str] = {}

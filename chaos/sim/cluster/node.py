@@ -38,6 +38,8 @@ class Node(Protocol):
     """Replies for blocked clients that may legitimately be lost: this node declared the clients' node dead, and no
     surviving node was connected to that node to know whether it had delivered them.
     """
+    exits_declared: dict[bytes, list[set[bytes]]]
+    """For each process that this node declared dead, the processes that it could reach each time, including its own."""
     rng: Random
     profile: Profile
     timing: Timing

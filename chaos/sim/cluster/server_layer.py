@@ -12,7 +12,7 @@ from chaos.sim.cluster.node import Node
 from raftkv.consensus.transport.messages import Application, Message
 from raftkv.fast.plain import ClientSocket, CommandBatch, CommandTable, join_batch
 from raftkv.machine.batch import Group, commands_in, encode_group, header, tick_group
-from raftkv.machine.blocked_clients import OVER
+from raftkv.machine.blocked_clients import OVER, node_of
 from raftkv.replicator import Applied
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, OriginState, ReplyDispatcher
 from raftkv.server.client_state import PendingGroup, SharedBatch
@@ -46,7 +46,7 @@ class ServerLayer:
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
         tick = partial(self._submit, tick_group(), ignore)
         self.blocked_clients = BlockedClients(
-            _origin_of(member), self._submit, tick, member.later, member.monotonic, request_s=member.timing.request_s
+            origin_of(member), self._submit, tick, member.later, member.monotonic, request_s=member.timing.request_s
         )
         self.dispatcher = member.machine.blocked.listener = ReplyDispatcher(
             self.blocked_clients, member.machine, self, self._propose, lambda work: member.later(0.0, work)
@@ -54,7 +54,7 @@ class ServerLayer:
         self._events = events = GroupEvents()
         self.forwarder.attach(events)
         self.pubsub.attach(events)
-        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.dispatcher.on_message(data))
+        events.messages.register(BLOCKING_MARK, self.dispatcher.on_message)
         member.replica.on_leader_change = events.leader_changed.emit
         member.replica.apply_recovery.on_failure = events.apply_failed.emit
 
@@ -97,7 +97,7 @@ class ServerLayer:
         self._events.link_changed.emit(peer, up)
         if up:
             if self._network.links[peer, self._member.id].up and self.can_send(peer):
-                origin = _origin_of(self._member.others[peer])
+                origin = origin_of(self._member.others[peer])
                 self._member.connected_origins[origin] = self._incarnation
                 self.dispatcher.track_origin(origin)
             self.dispatcher.resend_deliveries(peer)
@@ -122,9 +122,18 @@ class ServerLayer:
         me = self._member.id
         return other.id == me or (self._network.reaches(me, other.id) and self._network.reaches(other.id, me))
 
+    def _reachable_peers(self) -> list[str]:
+        replica = self._member.replica
+        return [
+            peer for peer in replica.core.other_members if self.can_send(peer) and replica.replication.is_alive(peer)
+        ]
+
     def _propose(self, group: Group, done: Applied) -> None:
         member = self._member
         name, origin, *_ = commands_in(group)[0]
+        if name == OVER:
+            reachable = {origin_of(member.others[node]) for node in (member.id, *self._reachable_peers())}
+            member.exits_declared.setdefault(origin, []).append(reachable)
         if name == OVER and not any(
             node.connected_origins.get(origin) == node.incarnation and self._is_connected(node)
             for node in member.others.values()
@@ -164,6 +173,16 @@ class ServerLayer:
         has_exited = is_connected and not is_alive and self._network.is_quiet(member.id, node)
         return "ended" if has_exited or node not in member.replica.core.other_members else "silent"
 
+    def may_hear_from(self, origin: bytes) -> bool:
+        me, node = self._member.id, node_of(origin)
+        if node == me:
+            return False
+        is_open = origin == origin_of(self._member.others[node]) and self._network.links[node, me].up
+        return is_open or not self._network.is_quiet(me, node)
+
+    def reporting_peers(self) -> list[str]:
+        return self._reachable_peers()
+
     def send(self, node: str, data: bytes) -> bool:
         return self._send(node, Application(data))
 
@@ -172,5 +191,6 @@ class ServerLayer:
             self.send(node, data)
 
 
-def _origin_of(member: Node) -> bytes:
+def origin_of(member: Node) -> bytes:
+    """Return the name of the node's current process."""
     return f"{member.id}/{member.incarnation}".encode()

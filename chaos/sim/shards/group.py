@@ -102,10 +102,6 @@ class ShardNode(SimMember):
         self.redirector: Redirector
         self._last_task: tuple[Task, Done]
 
-    @property
-    def reaches_all_peers(self) -> bool:
-        return all(self.group.network.reaches(self.id, peer) for peer in self.group.ids if peer != self.id)
-
     def start_task(self, steps: Callable[[], Steps[Any]], done: Done) -> None:
         """Run a coroutine for a client. If the node crashes first, ``done`` gets an unknown outcome."""
 

@@ -369,8 +369,7 @@ class Consumer(ShardClient):
 
     def _on_reply(self, reply: Any) -> None:
         if isinstance(reply, list):
-            node = self.client.node
-            self._jobs.record_delivery(reply[1], Delivery(self.name, node, node.incarnation, node.reaches_all_peers))
+            self._jobs.record_delivery(reply[1], Delivery(self.name, self.client.node))
         self.pause(0.03)
 
 

@@ -13,9 +13,9 @@ In a profile with ``pop_batches``, the consumers of a node first try their pops 
 pushes an element, so a batch that ran twice would deliver that element twice.
 
 The check allows two exceptions. A node notifies its peers when it delivers an element to a consumer, so that they can
-requeue the undelivered elements if the node crashes. If the node is partitioned and crashes before it has notified the
-peers or logged the delivery, the element is delivered again. If a node and all its connected peers crash together, nobody
-knows which elements the node delivered. Those elements are not requeued.
+requeue the undelivered elements if the node crashes. If a partitioned node crashes before it has logged the delivery, and
+the leader can reach no peer that was notified, the element is delivered again. If a node and all its connected peers crash
+together, no surviving node knows which elements it delivered. Those elements are not requeued.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from typing import Any, Final
 
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
+from chaos.sim.cluster.server_layer import origin_of
 from chaos.sim.cluster.sim_cluster import SimCluster
 from chaos.sim.workloads.clients import SESSION_TTL_MS
 from chaos.sim.workloads.sequential import SequentialClient
@@ -63,23 +64,28 @@ PIPELINE_GRACE_S: Final = 1.0
 """How much longer than the request timeout a pipeline may wait for its replies."""
 
 
-@dataclass(frozen=True, slots=True)
 class Delivery:
-    """The delivery of an element to a consumer."""
+    """The delivery of an element to a consumer, which happens now."""
 
-    consumer: str
-    member: SimMember
-    incarnation: int
-    was_connected: bool
-    """Whether the delivering node could reach all its peers."""
+    def __init__(self, consumer: str, member: SimMember) -> None:
+        self.consumer, self.member, self._origin = consumer, member, origin_of(member)
+        peers = [peer for peer in member.others.values() if peer is not member]
+        reached = [peer for peer in peers if member.world.network.reaches(member.id, peer.id)]
+        self._was_connected = reached == peers
+        self._notified = {origin_of(peer) for peer in reached}
 
     def may_be_redelivered(self) -> bool:
         """Return whether a second delivery of this element is allowed.
 
-        It is allowed if the delivering node could not reach all its peers at the time and has crashed since. The peers
-        may then never have learned of the delivery.
+        It is allowed if the delivering node could not reach all its peers at the time and has crashed since, and if a
+        leader declared it dead while it could reach none of the processes that had been notified.
         """
-        return not self.was_connected and self.member.incarnation != self.incarnation
+        if self._was_connected or origin_of(self.member) == self._origin:
+            return False
+        leaders = self.member.others.values()
+        return any(
+            self._notified.isdisjoint(asked) for node in leaders for asked in node.exits_declared.get(self._origin, ())
+        )
 
 
 @dataclass(slots=True)
@@ -94,10 +100,9 @@ class JobQueueChecker:
     gathering: dict[tuple[str, int], list[BatchingConsumer]] = field(default_factory=dict)
     """The consumers of the next batch, by node and its incarnation."""
 
-    def record_reply(self, world: SimCluster, consumer: str, member: SimMember, reply: EncodedReply) -> None:
+    def record_reply(self, consumer: str, member: SimMember, reply: EncodedReply) -> None:
         """Record that ``member`` delivers ``reply``, which holds an element, to ``consumer``."""
-        is_connected = all(world.network.reaches(member.id, other) for other in world.ids if other != member.id)
-        self.record_delivery(reply[0].split(b"\r\n")[4], Delivery(consumer, member, member.incarnation, is_connected))
+        self.record_delivery(reply[0].split(b"\r\n")[4], Delivery(consumer, member))
 
     def record_delivery(self, element: bytes, delivery: Delivery) -> None:
         before = self.delivered.get(element)
@@ -228,7 +233,7 @@ class Consumer(SequentialClient):
     ) -> bool:
         world = self.world
         if reply is not None and reply[0].startswith(b"*2"):
-            self.jobs.record_reply(world, self.name, member, reply)
+            self.jobs.record_reply(self.name, member, reply)
         elif reply is not None:
             waited_s = world.scheduler.now - self._since
             if not timeout_ms or (waited_s < timeout_ms / 1000 - SLACK_S and world.clock_reset_s < self._since):
@@ -342,7 +347,7 @@ class BatchingConsumer(Consumer):
             if isinstance(reply, int):
                 self.jobs.pushed[self._element] = True
             elif reply is not None:
-                self.jobs.record_reply(self.world, self.name, member, (encode(reply, 2), b""))
+                self.jobs.record_reply(self.name, member, (encode(reply, 2), b""))
         self.batch = None
         self.world.scheduler.after(0.0, self._block if blocks else self.next)
 
@@ -434,7 +439,7 @@ class RetryingConsumer(SequentialClient):
         if reply is not None:
             if not reply[0].startswith(b"*2"):
                 raise Violation("reply", f"{self.name} at {attempt.member.id}: BLPOP was answered {reply[0]!r}")
-            self.jobs.record_reply(self.world, self.name, attempt.member, reply)
+            self.jobs.record_reply(self.name, attempt.member, reply)
             self._sequence += 1
         self._close(attempt)
         return True

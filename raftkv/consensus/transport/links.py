@@ -373,6 +373,10 @@ class Links:
         """Return whether the connections to and from ``peer`` are both open."""
         return peer in self._inbound and self.connected(peer)
 
+    def inbound_boot_id(self, peer: str) -> str:
+        """Return the boot ID of the process whose connection from ``peer`` is open, or an empty string."""
+        return self._inbound[peer][0] if peer in self._inbound else ""
+
     def linked(self, peer: str) -> bool:
         """Return whether the inbound or the outbound connection with ``peer`` is open. If so, the peer's handshake
         details in :attr:`info` are up to date.

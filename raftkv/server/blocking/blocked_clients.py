@@ -37,7 +37,7 @@ CHECK_S_MAX: Final = 0.5
 """A late batch is checked for timeouts and disconnected clients at intervals that grow to this. Under overload, all are late."""
 SLOT_IDLE_S: Final = 0.1
 """A client's next blocking command confirms its last reply. If none comes for this long, the delivery is logged by itself.
-Until then, a leader that has missed the announcement would put the elements back if this node exited.
+Until then, the elements would be put back if this node exited and the leader could not find its announcement.
 """
 TIMER_S_MAX: Final = 10.0
 """The longest timer. Timers outlive their commands, and a busy consumer with long timeouts must not pile them up."""

@@ -7,9 +7,10 @@ node delivered. A node that is merely silent may still deliver the replies that 
 announcements are lost because all their recipients died too, every reply that may have been sent to the dead node
 counts as delivered.
 
-A member whose link lost an announcement cannot tell that from a node that exited before it delivered. Counting such
-replies as delivered would lose elements in an ordinary crash, so they are put back, and the origin logs each delivery
-soon afterwards (:data:`raftkv.server.blocking.blocked_clients.SLOT_IDLE_S`).
+The leader may have been cut off from the dead node, so it asks every member that it can reach for its announcements
+before it puts anything back. An announcement that none of them has looks like a node that exited before it delivered.
+Counting such replies as delivered would lose elements in an ordinary crash, so they are put back, and the origin logs
+each delivery soon afterwards (:data:`raftkv.server.blocking.blocked_clients.SLOT_IDLE_S`).
 
 The leader sends the replies produced in its own term. If an origin may have missed a reply, it resubmits the request
 and takes the reply from the log.
@@ -61,8 +62,9 @@ class BlockedReply(msgspec.Struct, array_like=True):
 class Message(msgspec.Struct, array_like=True):
     """A peer message about replies to blocked clients. The *origin* is the node that those clients are connected to.
 
-    The message carries one of three things: replies from the leader to the origin, the origin's announcement that it is
-    delivering replies, or a copy of such announcements for a node that has reconnected.
+    The message carries one of these: replies from the leader to the origin, the origin's announcement that it is
+    delivering replies, the leader's query for such announcements, or a copy of them for the leader or for a node that
+    has reconnected.
     """
 
     origin: bytes
@@ -73,6 +75,10 @@ class Message(msgspec.Struct, array_like=True):
     """Replies from entries up to this index may have been delivered without being listed."""
     is_relayed: bool = False
     """Whether the message is relayed by a node other than the origin."""
+    is_query: bool = False
+    """Whether the leader asks for a report, because the origin has exited."""
+    is_report: bool = False
+    """Whether ``delivered`` answers a query. The sender will get no more announcements from the origin."""
 
 
 _decode = msgspec.msgpack.Decoder(Message).decode
@@ -102,6 +108,14 @@ class LeadershipView(Protocol):
         """Return whether the process ``origin`` is reachable, not responding, or known to have exited. ``origin``
         identifies one run of a node.
         """
+        ...
+
+    def may_hear_from(self, origin: bytes) -> bool:
+        """Return whether messages from the process ``origin`` can still arrive."""
+        ...
+
+    def reporting_peers(self) -> Sequence[str]:
+        """Return the other members that are reachable, and whose release answers a query."""
         ...
 
     def send(self, node: str, data: bytes) -> bool:
@@ -156,6 +170,8 @@ class ReplyDispatcher:
         """Replies that have not been sent successfully, by origin."""
         self._cleaning_up: set[bytes] = set()
         """Origins with a cleanup entry in flight. They are sent no replies, because the elements may be put back."""
+        self._reports: set[tuple[bytes, str]] = set()
+        """The reports received, as (origin, member)."""
         clients.announce = self._announce
         machine.shards.listeners.append(self._on_shards_changed)
 
@@ -280,9 +296,9 @@ class ReplyDispatcher:
         self._last_delivered = max(self._last_delivered, *(index for _, _, index in delivered))
         self._leadership.send_all(_encode_message(Message(self._clients.origin, delivered=delivered)))
 
-    def on_message(self, data: bytes) -> None:
-        """Handle a peer's :class:`Message`: record the replies that it announces as delivered, and deliver any replies
-        that it carries for this node's blocked clients.
+    def on_message(self, peer: str, data: bytes) -> None:
+        """Handle a peer's :class:`Message`: record the replies that it announces as delivered, answer its query, and
+        deliver any replies that it carries for this node's blocked clients.
 
         Raises ProtocolError if the message is malformed.
         """
@@ -295,6 +311,11 @@ class ReplyDispatcher:
             known = self._delivered.setdefault(message.origin, {})
             for client, sequence, index in message.delivered:  # a relayed announcement may be out of date
                 known[client] = max((sequence, index), known.get(client, (0, 0)))
+        if message.is_report:
+            self._reports.add((message.origin, peer))
+        elif message.is_query and not self._leadership.may_hear_from(message.origin):
+            report = Message(message.origin, delivered=self._deliveries_of(message.origin), is_report=True)
+            self._leadership.send(peer, _encode_message(report))
         if message.is_relayed:
             if message.origin not in self._known_since:  # it must not displace an origin that is connected
                 self._known_since = {message.origin: message.before} | self._known_since
@@ -314,13 +335,12 @@ class ReplyDispatcher:
         if self._last_delivered:
             self._leadership.send(node, _encode_message(Message(self._clients.origin, before=self._last_delivered)))
         for origin, since in reversed(self._known_since.items()):
-            if not (of_all_origins or origin in self._machine.blocked.by_origin):
-                continue
-            delivered = [
-                (client, sequence, index) for client, (sequence, index) in self._delivered.get(origin, {}).items()
-            ]
-            message = Message(origin, [], delivered, since, is_relayed=True)
-            self._leadership.send(node, _encode_message(message))
+            if of_all_origins or origin in self._machine.blocked.by_origin:
+                message = Message(origin, [], self._deliveries_of(origin), since, is_relayed=True)
+                self._leadership.send(node, _encode_message(message))
+
+    def _deliveries_of(self, origin: bytes) -> list[tuple[int, int, int]]:
+        return [(client, sequence, index) for client, (sequence, index) in self._delivered.get(origin, {}).items()]
 
     def track_origin(self, origin: bytes) -> None:
         """Start tracking the deliveries of the newly connected node ``origin``.
@@ -342,18 +362,21 @@ class ReplyDispatcher:
             self._prune_delivered(origin)
         self._confirm_deliveries()
         origins = self._machine.blocked.by_origin
+        # An origin can seem to have exited and come back, which makes the reports about it incomplete.
+        state_of = self._leadership.origin_state
+        self._reports = {item for item in self._reports if item[0] in origins and state_of(item[0]) == "ended"}
         if not origins or not self._check_leader():
             return
         for origin in [origin for origin in origins if origin not in self._cleaning_up]:
-            state = self._leadership.origin_state(origin)
+            state = state_of(origin)
             # Wait until this leader has caught up. Before that, replies that were delivered would look undelivered.
-            if state == "ended" and self._leadership.has_caught_up:
+            if state == "ended" and self._leadership.has_caught_up and self._collect_reports(origin):
                 since = self._known_since.get(
                     origin, self._machine.index if self._term_start is None else self._term_start
                 )
-                delivered = [(client, sequence) for client, (sequence, _) in self._delivered.get(origin, {}).items()]
+                delivered = [(client, sequence) for client, sequence, _ in self._deliveries_of(origin)]
                 self._clean_up(origin, origin_exited_group(origin, since, delivered))
-            elif state == "silent":
+            elif state != "reachable":
                 unsent = [
                     sequence
                     for sequence in sorted(self._unsent.get(origin, ()))
@@ -362,6 +385,13 @@ class ReplyDispatcher:
                 # Without unsent replies, the origin's clients keep their queue positions, as it may return in time.
                 if unsent:
                     self._clean_up(origin, origin_unreachable_group(origin, unsent))
+
+    def _collect_reports(self, origin: bytes) -> bool:
+        """Ask the reachable members for the announcements of ``origin``. Return whether all have reported."""
+        missing = [peer for peer in self._leadership.reporting_peers() if (origin, peer) not in self._reports]
+        for peer in missing:
+            self._leadership.send(peer, _encode_message(Message(origin, is_query=True)))
+        return not missing
 
     def _clean_up(self, origin: bytes, group: Group) -> None:
         self._cleaning_up.add(origin)

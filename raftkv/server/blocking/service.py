@@ -19,6 +19,7 @@ from raftkv.server.blocking.reply_dispatcher import BLOCKING_MARK, OriginState, 
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import LeaderTime, Ticker
+from raftkv.versions import DELIVERY_REPORTS
 
 INCARNATION_DIGITS: Final = 16
 """The number of boot id digits in the name that identifies one run of a node's process: enough to tell its
@@ -68,7 +69,7 @@ class BlockingService(Component):
     # ------------------------------------------------------------ events
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.on_link)
-        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.dispatcher.on_message(data))
+        events.messages.register(BLOCKING_MARK, self.dispatcher.on_message)
         # Other requests time out if a reply is lost, but a blocking command may wait forever.
         events.message_failed.subscribe(lambda: self._loop.call_soon(self.clients.resubmit_all))
 
@@ -119,6 +120,15 @@ class BlockingService(Component):
         if raft.links.both_ways(node) and raft.is_alive(node):
             return "reachable" if origin_name(node, raft.links.info[node].boot_id) == origin else "ended"
         return "ended" if raft.links.has_exited(node) or node not in raft.replica.core.other_members else "silent"
+
+    def may_hear_from(self, origin: bytes) -> bool:
+        node = node_of(origin)
+        return origin == origin_name(node, self._raft.links.inbound_boot_id(node))
+
+    def reporting_peers(self) -> list[str]:
+        raft = self._raft
+        peers = raft.replica.core.other_members
+        return [peer for peer in peers if raft.supports(peer, DELIVERY_REPORTS) and raft.is_alive(peer)]
 
     def send(self, node: str, data: bytes) -> bool:
         return self._raft.send_application(node, data, answers=True)

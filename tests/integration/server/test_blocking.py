@@ -28,8 +28,6 @@ SEEDS = soak_after(1, range(2 + scaled(4)))
 REPLY_S = 20.0
 ELEMENTS_PER_KILL = 100
 THOUSAND = 1000
-JOB_S = 3.0
-"""How long a worker has its element before its node fails."""
 
 
 class Client(Wire):
@@ -270,8 +268,9 @@ def test_a_leader_that_missed_a_delivery_does_not_put_its_element_back(make_clus
         with cluster.connect(leader) as connection:
             connection.request("RPUSH", "jobs", "job")
             assert worker.read()[1][1][1] == b"job"
-            time.sleep(JOB_S)
-            cluster.pause(origin)  # so that the old leader, which knows of the delivery, does not see the exit
+            cluster.pause(
+                origin
+            )  # so that it logs nothing, and the old leader, which knows of the delivery, sees no exit
             connection.request("RPUSH", "other", "undelivered")
             connection.request("RAFT.TRANSFER", cluster.members[cut_off].node_id)
         assert cluster.status(cut_off, "role")["role"] == "leader"

@@ -163,11 +163,12 @@ def test_a_lagging_member_remembers_that_a_retry_was_delivered():
         replica.do("RPUSH q a")
         replica.ask(ABANDONED)
     view = Mock(is_leader=False, origin_state=lambda name: "ended" if name == origin(RETRY) else "reachable")
+    view.reporting_peers.return_value = []
     peer = ReplyDispatcher(Mock(), lagging.machine, view, lambda group, _done: lagging.apply(group), Mock())
     peer.track_origin(origin(RETRY))
 
     # The retry's node applies the retry and announces the delivery before the lagging member has that entry.
-    links = Mock(is_leader=False, send_all=peer.on_message)
+    links = Mock(is_leader=False, send_all=lambda data: peer.on_message("n2", data))
     flushes = []
     stage.machine.blocked.listener = ReplyDispatcher(
         Mock(origin=origin(RETRY)), stage.machine, links, Mock(), flushes.append

@@ -741,15 +741,20 @@ def test_lzf_refers_to_nothing_before_its_start():
 
 
 @FUZZ
-@given(mutation=mutations, which=st.integers(0, 1))
+@given(mutation=mutations, which=st.integers(0, 3))
 def test_peer_messages_about_blocked_clients(mutation, which):
     leader = Leader()
     leader.apply(block_group(b"n1/a", 1, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
     leader.node.wait(1)
     replies = [BlockedReply(1, 1, 1, (b"*-1", b"_")), BlockedReply(2, 1, 1, None)]
-    messages = (Message(b"n1/a", replies), Message(b"n2/b", delivered=[(1, 1, 1), (7, 3, 1)]))
+    messages = (
+        Message(b"n1/a", replies),
+        Message(b"n2/b", delivered=[(1, 1, 1), (7, 3, 1)]),
+        Message(b"n2/b", is_query=True),
+        Message(b"n2/b", delivered=[(1, 1, 1)], is_report=True),
+    )
     with contextlib.suppress(ProtocolError):
-        leader.dispatcher.on_message(BLOCKING_MARK + mutated(msgspec.msgpack.encode(messages[which]), mutation))
+        leader.dispatcher.on_message("n2", BLOCKING_MARK + mutated(msgspec.msgpack.encode(messages[which]), mutation))
 
 
 @functools.cache

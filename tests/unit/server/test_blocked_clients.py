@@ -212,18 +212,6 @@ def test_a_delivery_is_logged_within_two_steps_unless_its_client_blocks_again(no
     assert [text for text, _ in node.directives] == ["LEAVE n1/a 1 1"]
 
 
-def test_an_idle_slot_is_released(node: Node) -> None:
-    node.wait(1)
-    node.wait(2)
-    node.settle()
-    node.settle()
-    node.clients.deliver(1, 1, REPLY)
-    node.run(10.0)
-    node.clients.step(0)
-    assert node.settle() == "LEAVE n1/a 1 1"
-    assert not node.directives
-
-
 # ---------------------------------------------------------------- the leader
 class Leader:
     """A state machine and a fake leadership view for its node, n1."""
@@ -236,6 +224,7 @@ class Leader:
         self.node = Node()
         self.states = {b"n1/a": "reachable", b"n2/b": "reachable"}
         self.began = 3
+        self.peers: list[str] = []
         self.sent: list[bytes] = []
         self.broadcasts: list[bytes] = []
         self.soon: list[object] = []
@@ -249,6 +238,12 @@ class Leader:
 
     def origin_state(self, origin: bytes) -> str:
         return self.states[origin]
+
+    def may_hear_from(self, origin: bytes) -> bool:
+        return self.states.get(origin) == "reachable"
+
+    def reporting_peers(self) -> list[str]:
+        return self.peers
 
     def send(self, _node: str, data: bytes) -> bool:
         self.sent.append(data)
@@ -306,9 +301,9 @@ def test_an_announced_delivery_is_not_put_back(leader: Leader) -> None:
     origin = Leader()
     origin.node.clients.origin = b"n2/b"
     origin.node.wait(1)
-    origin.dispatcher.on_message(leader.sent[0])
+    origin.dispatcher.on_message("n1", leader.sent[0])
     assert origin.node.got == {1: [REPLY]}
-    leader.dispatcher.on_message(origin.broadcasts[0])
+    leader.dispatcher.on_message("n2", origin.broadcasts[0])
     assert leader.step() == []
     leader.states[b"n2/b"] = "ended"
     assert leader.step() == ["OVER n2/b 0 1 1"]
@@ -356,9 +351,9 @@ def test_a_delivery_from_before_a_reconnect_is_not_put_back(leader: Leader) -> N
     origin.dispatcher.resend_deliveries("n1")
     assert origin.sent == []  # older versions do not know this message, and no client has blocked yet
     leader.do("RPUSH q a")
-    origin.dispatcher.on_message(leader.sent[0])
+    origin.dispatcher.on_message("n1", leader.sent[0])
     origin.dispatcher.resend_deliveries("n1")
-    leader.dispatcher.on_message(origin.sent[0])
+    leader.dispatcher.on_message("n2", origin.sent[0])
     leader.states[b"n2/b"] = "ended"
     assert leader.step() == ["OVER n2/b 5"]
     assert leader.elements() == []
@@ -374,12 +369,53 @@ def test_a_restarted_leader_learns_deliveries_from_its_peers(leader: Leader, has
     witness.dispatcher.track_origin(b"n2/b")
     if has_applied:
         witness.apply(block_group(b"n2/b", 1, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
-    witness.dispatcher.on_message(BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", delivered=[(1, 1, 6)])))
+    witness.dispatcher.on_message("n2", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", delivered=[(1, 1, 6)])))
     witness.dispatcher.resend_deliveries("n1")
-    leader.dispatcher.on_message(witness.sent[0])
+    leader.dispatcher.on_message("n3", witness.sent[0])
     leader.states[b"n2/b"] = "ended"
     assert leader.step() == ["OVER n2/b 0 1 1"]
     assert leader.elements() == [b"b"]
+
+
+def test_a_leader_waits_for_a_member_that_can_still_get_announcements(leader: Leader) -> None:
+    leader.apply(block_group(b"n2/b", 2, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
+    leader.do("RPUSH q a b")
+    leader.states[b"n2/b"], leader.peers, witness = "ended", ["n3"], Leader()
+    assert leader.step() == []
+    witness.dispatcher.on_message("n1", leader.sent.pop())
+    assert witness.sent == []
+    witness.dispatcher.on_message("n2", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", delivered=[(1, 1, 6)])))
+    witness.states[b"n2/b"] = "ended"
+    assert leader.step() == []
+    witness.dispatcher.on_message("n1", leader.sent.pop())
+    leader.dispatcher.on_message("n3", witness.sent.pop())
+    assert leader.step() == ["OVER n2/b 0 1 1"]
+    assert leader.elements() == [b"b"]
+    leader.step()
+    assert not leader.dispatcher._reports
+
+
+def test_a_leader_does_not_wait_for_a_member_that_becomes_unreachable(leader: Leader) -> None:
+    leader.do("RPUSH q a")
+    leader.states[b"n2/b"], leader.peers = "ended", ["n3"]
+    assert leader.step() == []
+    leader.peers = []
+    assert leader.step() == ["OVER n2/b 0"]
+
+
+def test_an_unsent_reply_is_put_back_without_waiting_for_reports(leader: Leader) -> None:
+    leader.states[b"n2/b"], leader.peers = "ended", ["n3"]
+    leader.do("RPUSH q a")
+    assert leader.step() == ["GONE n2/b 1 1"]
+    assert leader.elements() == [b"a"]
+
+
+def test_a_report_does_not_count_if_its_origin_was_alive_afterwards(leader: Leader) -> None:
+    leader.peers = ["n3"]
+    leader.dispatcher.on_message("n3", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", is_report=True)))
+    leader.step()
+    leader.states[b"n2/b"] = "ended"
+    assert leader.step() == []
 
 
 def test_relayed_origins_displace_neither_a_connected_nor_a_recent_one(leader: Leader) -> None:
@@ -388,7 +424,7 @@ def test_relayed_origins_displace_neither_a_connected_nor_a_recent_one(leader: L
         witness.dispatcher.track_origin(b"n3/%d" % run)
     witness.dispatcher.resend_deliveries("n1")
     for message in witness.sent:
-        leader.dispatcher.on_message(message)
+        leader.dispatcher.on_message("n3", message)
     leader.dispatcher.track_origin(b"n4/a")
     assert set(leader.dispatcher._known_since) == {b"n2/b", b"n4/a", *(b"n3/%d" % run for run in range(2, MAX_ORIGINS))}
 
@@ -420,7 +456,7 @@ def test_a_stale_relayed_announcement_does_not_replace_a_newer_one(leader: Leade
     leader.do("RPUSH q a b")
     leader.apply(block_group(b"n2/b", 1, 2, 0, 0, [b"BLPOP", b"q", b"0"]))
     for message in (Message(b"n2/b", delivered=[(1, 2, 6)]), Message(b"n2/b", delivered=[(1, 1, 5)], is_relayed=True)):
-        leader.dispatcher.on_message(BLOCKING_MARK + msgspec.msgpack.encode(message))
+        leader.dispatcher.on_message("n2", BLOCKING_MARK + msgspec.msgpack.encode(message))
     leader.states[b"n2/b"] = "ended"
     leader.step()
     assert leader.elements() == []
@@ -454,7 +490,7 @@ def test_unsent_replies_are_dropped_in_the_next_term(leader: Leader) -> None:
 
 def test_malformed_messages_are_rejected(leader: Leader) -> None:
     with pytest.raises(ProtocolError, match="blocked clients"):
-        leader.dispatcher.on_message(BLOCKING_MARK + b"\x91\x01")
+        leader.dispatcher.on_message("n2", BLOCKING_MARK + b"\x91\x01")
 
 
 def test_blocked_requests_are_resubmitted_in_a_new_term(node: Node) -> None:

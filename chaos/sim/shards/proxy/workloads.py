@@ -151,7 +151,7 @@ class Jobs:
 
     def on_pop(self, node: ShardNode, reply: bytes) -> None:
         """Record a shard's reply to a proxy."""
-        self._sent[reply.split()[-1]].append(Delivery("a proxy", node, node.incarnation, node.reaches_all_peers))
+        self._sent[reply.split()[-1]].append(Delivery("a proxy", node))
 
     def check(self, world: World) -> None:
         left = [item for key in QUEUES for item in world.query(0, key, command_of((key, b"")))]
