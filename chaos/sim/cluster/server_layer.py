@@ -40,6 +40,8 @@ class ServerLayer:
         self._metrics = Metrics()
         self._inbound: dict[str, int] = {}
         """The epoch of each peer's inbound connection."""
+        self._senders: dict[str, bytes] = {}
+        """The process that opened each of those connections."""
         self.forwarder = Forwarding(member, self.can_send, self.send).forwarder
         self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.publish_from_entry
@@ -80,6 +82,7 @@ class ServerLayer:
         if self._inbound.pop(peer, None) is not None:
             self.on_link(peer, up=False)
         self._inbound[peer] = self._network.links[peer, self._member.id].epoch
+        self._senders[peer] = origin_of(self._member.others[peer])
         self.on_link(peer, up=True)
 
     def on_message(self, peer: str, epoch: int, data: bytes) -> None:
@@ -175,10 +178,10 @@ class ServerLayer:
 
     def may_hear_from(self, origin: bytes) -> bool:
         me, node = self._member.id, node_of(origin)
-        if node == me:
+        if self._senders.get(node) != origin:
             return False
-        is_open = origin == origin_of(self._member.others[node]) and self._network.links[node, me].up
-        return is_open or not self._network.is_quiet(me, node)
+        link = self._network.links[node, me]
+        return (link.up and link.epoch == self._inbound[node]) or not self._network.is_quiet(me, node)
 
     def reporting_peers(self) -> list[str]:
         return self._reachable_peers()
