@@ -35,6 +35,7 @@ class ServerLayer:
     def __init__(self, member: Node, network: Network, send: Callable[[str, Message], bool]) -> None:
         self._member = member
         self._incarnation = member.incarnation
+        self.monotonic = member.monotonic
         self._network = network
         self._send = send
         self._metrics = Metrics()
@@ -125,7 +126,7 @@ class ServerLayer:
         me = self._member.id
         return other.id == me or (self._network.reaches(me, other.id) and self._network.reaches(other.id, me))
 
-    def _reachable_peers(self) -> list[str]:
+    def _live_peers(self) -> list[str]:
         replica = self._member.replica
         return [
             peer for peer in replica.core.other_members if self.can_send(peer) and replica.replication.is_alive(peer)
@@ -135,7 +136,8 @@ class ServerLayer:
         member = self._member
         name, origin, *_ = commands_in(group)[0]
         if name == OVER:
-            reachable = {origin_of(member.others[node]) for node in (member.id, *self._reachable_peers())}
+            nodes = [member.others[node] for node in (member.id, *self._live_peers())]
+            reachable = {origin_of(node) for node in nodes if self._is_connected(node)}
             member.exits_declared.setdefault(origin, []).append(reachable)
         if name == OVER and not any(
             node.connected_origins.get(origin) == node.incarnation and self._is_connected(node)
@@ -184,7 +186,7 @@ class ServerLayer:
         return (link.up and link.epoch == self._inbound[node]) or not self._network.is_quiet(me, node)
 
     def reporting_peers(self) -> list[str]:
-        return self._reachable_peers()
+        return self._live_peers()
 
     def send(self, node: str, data: bytes) -> bool:
         return self._send(node, Application(data))

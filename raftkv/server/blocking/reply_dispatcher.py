@@ -42,6 +42,8 @@ MAX_ORIGINS: Final = 100
 """The maximum number of origins (the nodes of blocked clients) whose delivery announcements are tracked. For an origin
 that has been dropped, every reply counts as delivered.
 """
+REPORT_WAIT_S: Final = 3.0
+"""How long the leader waits for final reports. A removed node that hangs can keep its connections open forever."""
 
 OriginState: TypeAlias = Literal["reachable", "silent", "ended"]
 _RequestId: TypeAlias = tuple[int, int]
@@ -77,8 +79,8 @@ class Message(msgspec.Struct, array_like=True):
     """Whether the message is relayed by a node other than the origin."""
     is_query: bool = False
     """Whether the leader asks for a report, because the origin has exited."""
-    is_report: bool = False
-    """Whether ``delivered`` answers a query. The sender will get no more announcements from the origin."""
+    is_final: bool = False
+    """Whether ``delivered`` answers a query, and the sender will get no more announcements from the origin."""
 
 
 _decode = msgspec.msgpack.Decoder(Message).decode
@@ -99,6 +101,8 @@ class LeadershipView(Protocol):
     def has_caught_up(self) -> bool:
         """Whether all entries of earlier terms are applied."""
         ...
+
+    def monotonic(self) -> float: ...
 
     def is_from_current_term(self, index: int) -> bool:
         """Return whether the log entry at ``index`` was created in the current term."""
@@ -170,8 +174,8 @@ class ReplyDispatcher:
         """Replies that have not been sent successfully, by origin."""
         self._cleaning_up: set[bytes] = set()
         """Origins with a cleanup entry in flight. They are sent no replies, because the elements may be put back."""
-        self._reports: set[tuple[bytes, str]] = set()
-        """The reports received, as (origin, member)."""
+        self._queries: dict[bytes, tuple[float, set[str]]] = {}
+        """For each origin that has exited, the deadline for final reports, and the members that have sent one."""
         clients.announce = self._announce
         machine.shards.listeners.append(self._on_shards_changed)
 
@@ -218,6 +222,7 @@ class ReplyDispatcher:
         if leads and self._term != self._leadership.term:
             self._term = self._leadership.term
             self._term_start, self._to_send, self._unsent, self._cleaning_up = None, [], {}, set()
+            self._queries = {}
         return leads
 
     def _schedule(self) -> None:
@@ -311,10 +316,11 @@ class ReplyDispatcher:
             known = self._delivered.setdefault(message.origin, {})
             for client, sequence, index in message.delivered:  # a relayed announcement may be out of date
                 known[client] = max((sequence, index), known.get(client, (0, 0)))
-        if message.is_report:
-            self._reports.add((message.origin, peer))
-        elif message.is_query and not self._leadership.may_hear_from(message.origin):
-            report = Message(message.origin, delivered=self._deliveries_of(message.origin), is_report=True)
+        if message.is_final and message.origin in self._queries:
+            self._queries[message.origin][1].add(peer)
+        elif message.is_query:
+            is_final = not self._leadership.may_hear_from(message.origin)
+            report = Message(message.origin, delivered=self._deliveries_of(message.origin), is_final=is_final)
             self._leadership.send(peer, _encode_message(report))
         if message.is_relayed:
             if message.origin not in self._known_since:  # it must not displace an origin that is connected
@@ -364,7 +370,11 @@ class ReplyDispatcher:
         origins = self._machine.blocked.by_origin
         # An origin can seem to have exited and come back, which makes the reports about it incomplete.
         state_of = self._leadership.origin_state
-        self._reports = {item for item in self._reports if item[0] in origins and state_of(item[0]) == "ended"}
+        self._queries = {
+            origin: query
+            for origin, query in self._queries.items()
+            if origin in origins and state_of(origin) == "ended"
+        }
         if not origins or not self._check_leader():
             return
         for origin in [origin for origin in origins if origin not in self._cleaning_up]:
@@ -387,11 +397,13 @@ class ReplyDispatcher:
                     self._clean_up(origin, origin_unreachable_group(origin, unsent))
 
     def _collect_reports(self, origin: bytes) -> bool:
-        """Ask the reachable members for the announcements of ``origin``. Return whether all have reported."""
-        missing = [peer for peer in self._leadership.reporting_peers() if (origin, peer) not in self._reports]
+        """Ask the reachable members for the announcements of ``origin``. Return whether the wait for them is over."""
+        now = self._leadership.monotonic()
+        deadline, reported = self._queries.setdefault(origin, (now + REPORT_WAIT_S, set()))
+        missing = [peer for peer in self._leadership.reporting_peers() if peer not in reported]
         for peer in missing:
             self._leadership.send(peer, _encode_message(Message(origin, is_query=True)))
-        return not missing
+        return not missing or now >= deadline
 
     def _clean_up(self, origin: bytes, group: Group) -> None:
         self._cleaning_up.add(origin)

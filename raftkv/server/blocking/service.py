@@ -43,6 +43,7 @@ class BlockingService(Component):
     ) -> None:
         """``submit`` sends a write to the leader, from any node."""
         self._raft = raft
+        self.monotonic = time.monotonic
         self._header = header
         self._submit = submit
         self._loop = loop = asyncio.get_running_loop()

@@ -278,3 +278,16 @@ def test_a_leader_that_missed_a_delivery_does_not_put_its_element_back(make_clus
     with cluster.connect(cut_off) as connection:
         wait_until(lambda: connection.request("LLEN", "other"), "the undelivered element is put back")
         assert connection.request("LRANGE", "jobs", 0, -1) == []
+
+
+def test_removing_a_node_that_hangs_puts_its_element_back(make_cluster) -> None:
+    cluster = make_cluster()
+    leader = cluster.leader()
+    origin = (leader + 1) % 3
+    with Client(cluster.ports[origin]) as worker, cluster.connect(leader) as connection:
+        worker.block("BLPOP jobs 0")
+        cluster.pause(origin)
+        connection.request("RPUSH", "jobs", "job")
+        connection.request("RAFT.REMOVE", cluster.members[origin].node_id)
+        wait_until(lambda: connection.request("LLEN", "jobs"), "the element is put back", within_s=REPLY_S)
+        cluster.kill(origin)

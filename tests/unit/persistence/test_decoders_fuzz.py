@@ -751,7 +751,7 @@ def test_peer_messages_about_blocked_clients(mutation, which):
         Message(b"n1/a", replies),
         Message(b"n2/b", delivered=[(1, 1, 1), (7, 3, 1)]),
         Message(b"n2/b", is_query=True),
-        Message(b"n2/b", delivered=[(1, 1, 1)], is_report=True),
+        Message(b"n2/b", delivered=[(1, 1, 1)], is_final=True),
     )
     with contextlib.suppress(ProtocolError):
         leader.dispatcher.on_message("n2", BLOCKING_MARK + mutated(msgspec.msgpack.encode(messages[which]), mutation))

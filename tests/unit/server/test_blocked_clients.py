@@ -15,7 +15,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, BlockedRequest, BlockingService, ReplyDispatcher
-from raftkv.server.blocking.reply_dispatcher import MAX_ORIGINS, MAX_REPLY_BYTES, Message
+from raftkv.server.blocking.reply_dispatcher import MAX_ORIGINS, MAX_REPLY_BYTES, REPORT_WAIT_S, Message
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT
 
 REPLY = (b"*2\r\n$1\r\nq\r\n$1\r\na\r\n",) * 2
@@ -225,6 +225,7 @@ class Leader:
         self.states = {b"n1/a": "reachable", b"n2/b": "reachable"}
         self.began = 3
         self.peers: list[str] = []
+        self.now = 0.0
         self.sent: list[bytes] = []
         self.broadcasts: list[bytes] = []
         self.soon: list[object] = []
@@ -238,6 +239,9 @@ class Leader:
 
     def origin_state(self, origin: bytes) -> str:
         return self.states[origin]
+
+    def monotonic(self) -> float:
+        return self.now
 
     def may_hear_from(self, origin: bytes) -> bool:
         return self.states.get(origin) == "reachable"
@@ -383,7 +387,7 @@ def test_a_leader_waits_for_a_member_that_can_still_get_announcements(leader: Le
     leader.states[b"n2/b"], leader.peers, witness = "ended", ["n3"], Leader()
     assert leader.step() == []
     witness.dispatcher.on_message("n1", leader.sent.pop())
-    assert witness.sent == []
+    leader.dispatcher.on_message("n3", witness.sent.pop())
     witness.dispatcher.on_message("n2", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", delivered=[(1, 1, 6)])))
     witness.states[b"n2/b"] = "ended"
     assert leader.step() == []
@@ -392,7 +396,7 @@ def test_a_leader_waits_for_a_member_that_can_still_get_announcements(leader: Le
     assert leader.step() == ["OVER n2/b 0 1 1"]
     assert leader.elements() == [b"b"]
     leader.step()
-    assert not leader.dispatcher._reports
+    assert not leader.dispatcher._queries
 
 
 def test_a_leader_does_not_wait_for_a_member_that_becomes_unreachable(leader: Leader) -> None:
@@ -403,6 +407,18 @@ def test_a_leader_does_not_wait_for_a_member_that_becomes_unreachable(leader: Le
     assert leader.step() == ["OVER n2/b 0"]
 
 
+def test_a_report_that_never_becomes_final_counts_at_the_deadline(leader: Leader) -> None:
+    leader.do("RPUSH q a")
+    leader.states[b"n2/b"], leader.peers, witness = "ended", ["n3"], Leader()
+    witness.dispatcher.on_message("n2", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", delivered=[(1, 1, 5)])))
+    leader.step()
+    witness.dispatcher.on_message("n1", leader.sent.pop())
+    leader.dispatcher.on_message("n3", witness.sent.pop())
+    assert leader.step() == []
+    leader.now += REPORT_WAIT_S
+    assert leader.step() == ["OVER n2/b 0 1 1"]
+
+
 def test_an_unsent_reply_is_put_back_without_waiting_for_reports(leader: Leader) -> None:
     leader.states[b"n2/b"], leader.peers = "ended", ["n3"]
     leader.do("RPUSH q a")
@@ -411,8 +427,10 @@ def test_an_unsent_reply_is_put_back_without_waiting_for_reports(leader: Leader)
 
 
 def test_a_report_does_not_count_if_its_origin_was_alive_afterwards(leader: Leader) -> None:
-    leader.peers = ["n3"]
-    leader.dispatcher.on_message("n3", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", is_report=True)))
+    leader.states[b"n2/b"], leader.peers = "ended", ["n3"]
+    leader.step()
+    leader.dispatcher.on_message("n3", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", is_final=True)))
+    leader.states[b"n2/b"] = "reachable"
     leader.step()
     leader.states[b"n2/b"] = "ended"
     assert leader.step() == []
