@@ -130,8 +130,6 @@ PORTABLE_ARITHMETIC: Final = since(V11)
 """Scripts give the same results on every processor and with every C library."""
 RUNNING_HASH: Final = since(V11)
 """Members compare a hash of what scripts and hooks write."""
-DELIVERY_REPORTS: Final = since(V11)
-"""A member can be asked which replies to blocked clients a node delivered before it exited."""
 
 PEER_MESSAGES: Final = {
     b"K": since(V3),  # analytics

@@ -126,7 +126,7 @@ class ServerLayer:
         me = self._member.id
         return other.id == me or (self._network.reaches(me, other.id) and self._network.reaches(other.id, me))
 
-    def _live_peers(self) -> list[str]:
+    def reachable_peers(self) -> list[str]:
         replica = self._member.replica
         return [
             peer for peer in replica.core.other_members if self.can_send(peer) and replica.replication.is_alive(peer)
@@ -136,7 +136,7 @@ class ServerLayer:
         member = self._member
         name, origin, *_ = commands_in(group)[0]
         if name == OVER:
-            nodes = [member.others[node] for node in (member.id, *self._live_peers())]
+            nodes = [member.others[node] for node in (member.id, *self.reachable_peers())]
             reachable = {origin_of(node) for node in nodes if self._is_connected(node)}
             member.exits_declared.setdefault(origin, []).append(reachable)
         if name == OVER and not any(
@@ -184,9 +184,6 @@ class ServerLayer:
             return False
         link = self._network.links[node, me]
         return (link.up and link.epoch == self._inbound[node]) or not self._network.is_quiet(me, node)
-
-    def reporting_peers(self) -> list[str]:
-        return self._live_peers()
 
     def send(self, node: str, data: bytes) -> bool:
         return self._send(node, Application(data))

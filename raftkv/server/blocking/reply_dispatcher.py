@@ -43,7 +43,9 @@ MAX_ORIGINS: Final = 100
 that has been dropped, every reply counts as delivered.
 """
 REPORT_WAIT_S: Final = 3.0
-"""How long the leader waits for final reports. A removed node that hangs can keep its connections open forever."""
+"""How long the leader waits for final reports. A removed node that hangs can keep its connections open forever, and
+members of releases before 0.3.0 ignore the query.
+"""
 
 OriginState: TypeAlias = Literal["reachable", "silent", "ended"]
 _RequestId: TypeAlias = tuple[int, int]
@@ -118,8 +120,8 @@ class LeadershipView(Protocol):
         """Return whether messages from the process ``origin`` can still arrive."""
         ...
 
-    def reporting_peers(self) -> Sequence[str]:
-        """Return the other members that are reachable, and whose release answers a query."""
+    def reachable_peers(self) -> Sequence[str]:
+        """Return the other members that are connected and have been heard from recently."""
         ...
 
     def send(self, node: str, data: bytes) -> bool:
@@ -400,7 +402,7 @@ class ReplyDispatcher:
         """Ask the reachable members for the announcements of ``origin``. Return whether the wait for them is over."""
         now = self._leadership.monotonic()
         deadline, reported = self._queries.setdefault(origin, (now + REPORT_WAIT_S, set()))
-        missing = [peer for peer in self._leadership.reporting_peers() if peer not in reported]
+        missing = [peer for peer in self._leadership.reachable_peers() if peer not in reported]
         for peer in missing:
             self._leadership.send(peer, _encode_message(Message(origin, is_query=True)))
         return not missing or now >= deadline

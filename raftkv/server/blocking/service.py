@@ -19,7 +19,6 @@ from raftkv.server.blocking.reply_dispatcher import BLOCKING_MARK, OriginState, 
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import LeaderTime, Ticker
-from raftkv.versions import DELIVERY_REPORTS
 
 INCARNATION_DIGITS: Final = 16
 """The number of boot id digits in the name that identifies one run of a node's process: enough to tell its
@@ -126,10 +125,10 @@ class BlockingService(Component):
         node = node_of(origin)
         return origin == origin_name(node, self._raft.links.inbound_boot_id(node))
 
-    def reporting_peers(self) -> list[str]:
+    def reachable_peers(self) -> list[str]:
         raft = self._raft
         peers = raft.replica.core.other_members
-        return [peer for peer in peers if raft.supports(peer, DELIVERY_REPORTS) and raft.is_alive(peer)]
+        return [peer for peer in peers if raft.can_send(peer, BLOCKING_MARK) and raft.is_alive(peer)]
 
     def send(self, node: str, data: bytes) -> bool:
         return self._raft.send_application(node, data, answers=True)

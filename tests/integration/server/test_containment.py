@@ -464,7 +464,7 @@ def test_a_housekeeping_step_that_always_fails_does_not_skip_later_ones(make_clu
 def test_a_message_from_a_peer(leader, follower):
     """A blocking pop has no timeout that would end the wait for its lost reply."""
     client = follower.connect()
-    with follower.bug("peer", "server.blocking.reply_dispatcher:ReplyDispatcher.on_message", "poison"):
+    with follower.bug("peer", "server.blocking.reply_dispatcher:_decode", "poison"):
         client.send(resp("BLPOP", "jobs", 0))
         assert leader.admin.do("RPUSH", "jobs", "poison") == ("integer", 1)
         assert client.read() == ("array", [("bulk", b"jobs"), ("bulk", b"poison")])

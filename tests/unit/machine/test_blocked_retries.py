@@ -163,7 +163,7 @@ def test_a_lagging_member_remembers_that_a_retry_was_delivered():
         replica.do("RPUSH q a")
         replica.ask(ABANDONED)
     view = Mock(is_leader=False, origin_state=lambda name: "ended" if name == origin(RETRY) else "reachable")
-    view.reporting_peers, view.monotonic = list, float
+    view.reachable_peers, view.monotonic = list, float
     peer = ReplyDispatcher(Mock(), lagging.machine, view, lambda group, _done: lagging.apply(group), Mock())
     peer.track_origin(origin(RETRY))
 

@@ -246,7 +246,7 @@ class Leader:
     def may_hear_from(self, origin: bytes) -> bool:
         return self.states.get(origin) == "reachable"
 
-    def reporting_peers(self) -> list[str]:
+    def reachable_peers(self) -> list[str]:
         return self.peers
 
     def send(self, _node: str, data: bytes) -> bool:
