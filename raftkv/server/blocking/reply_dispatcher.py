@@ -76,9 +76,11 @@ class Message(msgspec.Struct, array_like=True):
     delivered: list[tuple[int, int, int]] = []
     """The replies that the origin is delivering now, as (client, sequence number, log index)."""
     before: int = 0
-    """Replies from entries up to this index may have been delivered without being listed."""
+    """Replies from entries up to this index may have been delivered without being listed. Origins of releases before
+    0.3.0 send it instead of repeating their announcements.
+    """
     is_relayed: bool = False
-    """Whether the message is relayed by a node other than the origin."""
+    """Whether the sender is not the origin, but has tracked its announcements."""
     is_query: bool = False
     """Whether the leader asks for a report, because the origin has exited."""
     is_final: bool = False
@@ -165,7 +167,6 @@ class ReplyDispatcher:
         """The last reply that each origin has delivered to each client, as (sequence number, log index)."""
         self._known_since: dict[bytes, int] = {}
         """For each origin, the index after which all its deliveries are known here. The latest to connect is last."""
-        self._last_delivered = 0
         self._term = 0
         """The leadership term that the fields below belong to."""
         self._term_start: int | None = None
@@ -300,8 +301,13 @@ class ReplyDispatcher:
             self._clients.deliver(reply.client, reply.sequence, reply.reply, reply.index)
 
     def _announce(self, delivered: list[tuple[int, int, int]]) -> None:
-        self._last_delivered = max(self._last_delivered, *(index for _, _, index in delivered))
         self._leadership.send_all(_encode_message(Message(self._clients.origin, delivered=delivered)))
+        self._record(self._clients.origin, delivered)
+
+    def _record(self, origin: bytes, delivered: Iterable[tuple[int, int, int]]) -> None:
+        known = self._delivered.setdefault(origin, {})
+        for client, sequence, index in delivered:  # a relayed announcement may be out of date
+            known[client] = max((sequence, index), known.get(client, (0, 0)))
 
     def on_message(self, peer: str, data: bytes) -> None:
         """Handle a peer's :class:`Message`: record the replies that it announces as delivered, answer its query, and
@@ -315,15 +321,11 @@ class ReplyDispatcher:
             msg = f"a message of {len(data)} bytes about blocked clients cannot be read ({error})"
             raise ProtocolError(msg) from error
         if message.delivered:
-            known = self._delivered.setdefault(message.origin, {})
-            for client, sequence, index in message.delivered:  # a relayed announcement may be out of date
-                known[client] = max((sequence, index), known.get(client, (0, 0)))
+            self._record(message.origin, message.delivered)
         if message.is_final and message.origin in self._queries:
             self._queries[message.origin][1].add(peer)
         elif message.is_query:
-            is_final = not self._leadership.may_hear_from(message.origin)
-            report = Message(message.origin, delivered=self._deliveries_of(message.origin), is_final=is_final)
-            self._leadership.send(peer, _encode_message(report))
+            self._report(peer, message.origin, is_final=not self._leadership.may_hear_from(message.origin))
         if message.is_relayed:
             if message.origin not in self._known_since:  # it must not displace an origin that is connected
                 self._known_since = {message.origin: message.before} | self._known_since
@@ -340,12 +342,17 @@ class ReplyDispatcher:
         ``node`` may have missed the earlier announcements of those deliveries, or forgotten them in a restart.
         ``of_all_origins`` includes those without blocked clients, whose commands may be in entries not yet applied here.
         """
-        if self._last_delivered:
-            self._leadership.send(node, _encode_message(Message(self._clients.origin, before=self._last_delivered)))
-        for origin, since in reversed(self._known_since.items()):
+        if delivered := self._deliveries_of(self._clients.origin):
+            self._leadership.send(node, _encode_message(Message(self._clients.origin, delivered=delivered)))
+        for origin in reversed(self._known_since):
             if of_all_origins or origin in self._machine.blocked.by_origin:
-                message = Message(origin, [], self._deliveries_of(origin), since, is_relayed=True)
-                self._leadership.send(node, _encode_message(message))
+                self._report(node, origin)
+
+    def _report(self, node: str, origin: bytes, *, is_final: bool = False) -> None:
+        """Tell ``node`` all that is known here about the deliveries of ``origin``."""
+        since = self._known_since.get(origin)
+        report = Message(origin, [], self._deliveries_of(origin), since or 0, since is not None, is_final=is_final)
+        self._leadership.send(node, _encode_message(report))
 
     def _deliveries_of(self, origin: bytes) -> list[tuple[int, int, int]]:
         return [(client, sequence, index) for client, (sequence, index) in self._delivered.get(origin, {}).items()]

@@ -268,9 +268,8 @@ def test_a_leader_that_missed_a_delivery_does_not_put_its_element_back(make_clus
         with cluster.connect(leader) as connection:
             connection.request("RPUSH", "jobs", "job")
             assert worker.read()[1][1][1] == b"job"
-            cluster.pause(
-                origin
-            )  # so that it logs nothing, and the old leader, which knows of the delivery, sees no exit
+            # A paused node logs nothing, and the old leader, which knows of the delivery, sees no exit.
+            cluster.pause(origin)
             connection.request("RPUSH", "other", "undelivered")
             connection.request("RAFT.TRANSFER", cluster.members[cut_off].node_id)
         assert cluster.status(cut_off, "role")["role"] == "leader"
@@ -278,6 +277,25 @@ def test_a_leader_that_missed_a_delivery_does_not_put_its_element_back(make_clus
     with cluster.connect(cut_off) as connection:
         wait_until(lambda: connection.request("LLEN", "other"), "the undelivered element is put back")
         assert connection.request("LRANGE", "jobs", 0, -1) == []
+
+
+def test_a_leader_that_was_never_connected_to_a_dead_node_puts_its_element_back(make_cluster) -> None:
+    cluster = make_cluster(faults=True)
+    leader = cluster.leader()
+    origin, cut_off = (node for node in range(3) if node != leader)
+    with cluster.connect(leader) as connection, cluster.connect(cut_off) as successor:
+        successor.request("FAULT", "CUT", cluster.members[origin].node_id)
+        cluster.kill(origin)
+        cluster.start(origin)
+        wait_until(lambda: cluster.serves(origin), "the restarted node serves")
+        with Client(cluster.ports[origin]) as worker:
+            worker.block("BLPOP jobs 0")
+            cluster.pause(origin)
+            connection.request("RPUSH", "jobs", "job")
+            connection.request("RAFT.TRANSFER", cluster.members[cut_off].node_id)
+            cluster.kill(origin)
+        successor.request("FAULT", "HEAL")
+        wait_until(lambda: successor.request("LLEN", "jobs"), "the element is put back", within_s=REPLY_S)
 
 
 def test_removing_a_node_that_hangs_puts_its_element_back(make_cluster) -> None:

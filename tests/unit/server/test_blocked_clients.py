@@ -348,19 +348,49 @@ def test_a_large_reply_is_taken_from_the_log(leader: Leader) -> None:
     assert len(leader.sent[0]) < 100
 
 
-def test_a_delivery_from_before_a_reconnect_is_not_put_back(leader: Leader) -> None:
+def test_of_the_replies_from_before_a_reconnect_only_the_undelivered_is_put_back(leader: Leader) -> None:
     origin = Leader()
     origin.node.clients.origin = b"n2/b"
     origin.node.wait(1)
+    origin.node.wait(2)
     origin.dispatcher.resend_deliveries("n1")
     assert origin.sent == []  # older versions do not know this message, and no client has blocked yet
+    leader.apply(block_group(b"n2/b", 2, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
+    leader.do("RPUSH q lost")
     leader.do("RPUSH q a")
-    origin.dispatcher.on_message("n1", leader.sent[0])
+    origin.dispatcher.on_message("n1", leader.sent[1])
+    assert origin.node.got == {2: [REPLY]}
     origin.dispatcher.resend_deliveries("n1")
     leader.dispatcher.on_message("n2", origin.sent[0])
     leader.states[b"n2/b"] = "ended"
+    leader.step()
+    assert leader.elements() == [b"lost"]
+
+
+def test_an_origin_of_an_earlier_release_reports_only_the_index_of_its_last_delivery(leader: Leader) -> None:
+    leader.do("RPUSH q a")
+    leader.dispatcher.on_message("n2", BLOCKING_MARK + msgspec.msgpack.encode(Message(b"n2/b", before=5)))
+    leader.states[b"n2/b"] = "ended"
     assert leader.step() == ["OVER n2/b 5"]
     assert leader.elements() == []
+
+
+@pytest.mark.parametrize(("was_connected", "left"), [(True, [b"a"]), (False, [])])
+def test_a_leader_that_never_met_an_origin_relies_on_a_member_that_did(
+    leader: Leader, was_connected: bool, left: list[bytes]
+) -> None:
+    leader.began = 9
+    leader.dispatcher._known_since.clear()
+    leader.do("RPUSH q a")
+    leader.states[b"n2/b"], leader.peers, witness = "ended", ["n3"], Leader()
+    witness.states[b"n2/b"] = "ended"
+    if was_connected:
+        witness.dispatcher.track_origin(b"n2/b")
+    leader.step()
+    witness.dispatcher.on_message("n1", leader.sent.pop())
+    leader.dispatcher.on_message("n3", witness.sent.pop())
+    leader.step()
+    assert (leader.elements(), leader.machine.blocked.by_origin) == (left, {})
 
 
 @pytest.mark.parametrize("has_applied", [True, False])
