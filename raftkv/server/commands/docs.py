@@ -62,12 +62,12 @@ by a few milliseconds ([clocks](../operations/cluster.md#clocks)).
 **Blocking commands.** `BLPOP` and related commands can block on any node. The client that has waited longest gets the
 element, whichever node it is connected to, and leader changes do not affect the order. An element that was not
 delivered, because the client disconnected or its node stopped, is put back. A delivered element belongs to the client,
-as in Redis, so use `BLMOVE` to keep a copy of work that must survive a worker's crash. There are two exceptions. If a
-node delivers an element while it is partitioned from some member and then stops, another client may get the same
-element. If all nodes stop at once, an element in flight to a client counts as delivered.
+as in Redis, so use `BLMOVE` to keep a copy of work that must survive a worker's crash. Some failures
+[hide whether the reply arrived](../guarantees.md#what-raftkv-cannot-guarantee), so an element in flight can be lost or delivered twice.
 
 `XREAD` and `XREADGROUP` with `BLOCK` use the same mechanism, so each costs a log entry. Entries that a consumer did not
-receive stay pending, as in Redis: the consumer reads its history after reconnecting, or another consumer claims them.
+receive stay pending, as in Redis, unless it used `NOACK`. The consumer reads its history after reconnecting, or another
+consumer claims them.
 """
 
 
