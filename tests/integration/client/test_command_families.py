@@ -24,6 +24,8 @@ from raftkv.client import (
 from tests.integration.conftest import assert_no_internal_errors, kill_cluster, wait_for_version
 from tests.ports import free_layout
 
+SETUSER_S = 10
+"""ACL SETUSER runs scrypt and syncs a file on every node, and the client cannot retry it after a timeout."""
 ADD = "return redis.call('INCRBY', KEYS[1], ARGV[1])"
 LIBRARY = """#!lua name=lib
 redis.register_function{function_name='first', callback=function(keys, args) return args[1] end, flags={'no-writes'}}
@@ -188,7 +190,7 @@ def test_keys_and_iterators(db):
 
 
 def test_administration(connect):
-    with connect(client_name="me") as db:
+    with connect(client_name="me", attempt_timeout_s=SETUSER_S) as db:
         assert db.role()[0] == "master"
         assert "me" in {client["name"] for client in db.client_list()}
         assert (db.client_kill_filter(_id=10**9), db.client_unblock(10**9)) == (0, False)
@@ -357,7 +359,7 @@ def test_volt(nodes):
 
 def test_the_commands_of_the_redis_rs_sentinel_client(module_cluster):
     """redis-rs sends ROLE and SENTINEL MASTERS to a Sentinel, and then ROLE to the master that it names."""
-    with RaftKV(module_cluster.addresses) as db:
+    with RaftKV(module_cluster.addresses, attempt_timeout_s=SETUSER_S) as db:
         db.set_user("raftkv-sentinel", "on", ">password", "+role", "+sentinel")
     for node in range(3):
         with module_cluster.connect(node) as sentinel:
