@@ -57,10 +57,12 @@ class BatchReader:
         self._socket_states: dict[int, ClientSocket] = {}
         self._pops, self._transactions = PopBatcher(node), TransactionRows(node)
         self._poller = Poller(self._loop, input_round.run)
+        self._is_closed = False
         input_round.read_input = self._read
 
     def close(self) -> None:
         """Stop reading. The connections must already be closed."""
+        self._is_closed = True
         self._socket_states.clear()
         self._deferred.clear()
         self._poller.close()
@@ -69,6 +71,9 @@ class BatchReader:
     def add(self, connection: ReadableConnection) -> None:
         transport, socket_state = connection.transport, connection.client.socket_state
         if transport.is_closing():
+            return
+        if self._is_closed:  # it was accepted just before the listener closed
+            transport.close()
             return
         transport.pause_reading()
         socket_state.owner = connection

@@ -32,3 +32,15 @@ def test_fewer_sockets_are_read_at_once_while_their_requests_are_costly():
 
     asyncio.run(read())
     assert counts == [100, 16, 16, 32, 64, 100]
+
+
+def test_a_connection_that_arrives_after_the_node_has_stopped_is_closed():
+    async def arrive_late():
+        reader = BatchReader(Mock(routing=Mock(table={})), Mock(), int)
+        reader.close()
+        with socket.socket() as ours:
+            transport = Mock(is_closing=bool, get_extra_info=Mock(return_value=ours))
+            reader.add(Mock(transport=transport))
+        transport.close.assert_called_once()
+
+    asyncio.run(arrive_late())
