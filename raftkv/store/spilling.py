@@ -24,6 +24,8 @@ SAMPLES: Final = 8
 """The number of values sampled for each one that is spilled."""
 SAMPLES_MIN: Final = 64
 _PAGED_BYTES: Final = BATCH_BYTES // 2
+_REPACKED_BYTES_MAX: Final = BATCH_BYTES
+"""A larger collection with pages never moves whole. On a full node, each command would load and write all of it."""
 _IN_USE_MS: Final = 1000
 _NO_KEYS: Final[set[bytes]] = set()
 
@@ -46,10 +48,11 @@ class Spiller:
         """
         usages, wanted, freed = [*usages], min(wanted, BATCH_BYTES), 0
         paging = [usage for usage in usages if usage.pageable and may_write and usage.database.may_page]
+        whole_max = min(self.value_bytes_max, _REPACKED_BYTES_MAX)
         while sum([usage.pageable_bytes for usage in paging]) > sum([usage.ledger.spillable_bytes for usage in usages]):
             usage = max(paging, key=attrgetter("pageable_bytes"))
             key = max(usage.pageable, key=usage.pageable.__getitem__)
-            if freed := self._page_out(usage, key) or usage.spill_rest(self.store, key, self.value_bytes_max):
+            if freed := self._page_out(usage, key) or usage.spill_rest(self.store, key, whole_max):
                 return freed
         for usage, keys in _choose(usages, wanted, may_write=may_write).items():
             ledger = usage.ledger
@@ -70,9 +73,10 @@ class Spiller:
 
     def _prefers_pages(self, usage: MemoryUsage, key: bytes, size: int) -> bool:
         """Return whether a value is too large to move whole, or would soon have to be loaded again."""
-        if size <= BATCH_BYTES or usage.ledger.stub_of(key) is not None:
+        if size <= BATCH_BYTES:
             return False
-        return size > self.value_bytes_max or usage.ledger.row(key)[1] < _IN_USE_MS
+        is_too_large = size > self.value_bytes_max and usage.ledger.stub_of(key) is None
+        return is_too_large or usage.ledger.row(key)[1] < _IN_USE_MS
 
     def _page_out(self, usage: MemoryUsage, key: bytes) -> int:
         self.store.pager.flush()  # a disk that takes nothing more must leave the elements where they count as spillable

@@ -282,7 +282,8 @@ def test_a_value_with_pages_keeps_them_in_a_tool_with_ample_memory(kind):
 
 
 @pytest.mark.parametrize("kind", FILLS)
-def test_a_value_that_a_branch_and_its_parent_both_count_is_spilled_once(kind):
+def test_a_value_that_a_branch_and_its_parent_both_count_is_spilled_once(kind, monkeypatch):
+    monkeypatch.setattr("raftkv.store.spilling._REPACKED_BYTES_MAX", math.inf)
     node, usage, spiller = Node(), KeyspaceUsage(Random(0)), Spiller(ColdStore(MemoryEngine()))
     keyspace = node.machine.keyspace
     node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(100)), f"BRANCH.CREATE b DB {BRANCH}"])
@@ -315,6 +316,41 @@ def test_short_lists_of_long_elements_leave_nothing_pinned():
         node.send([[b"RPUSH", key, *[key * 600_000] * 3]])
     assert sum([resident_bytes(node, key) for key in keys if not is_cold(node.value(key))]) <= MIB
     assert node.send([[b"LINDEX", key, b"1"] for key in keys]) == [key * 600_000 for key in keys]
+
+
+class CountingEngine(MemoryEngine):
+    read_bytes = 0
+
+    def read(self, ids, /):
+        records = super().read(ids)
+        self.read_bytes += sum(map(len, records))
+        return records
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_a_full_node_does_not_load_a_whole_collection_for_each_write(kind):
+    engine = CountingEngine()
+    node = Node(FixedTier(ColdStore(engine), 0))
+    node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(190))])
+    engine.read_bytes = 0
+    for at in range(190, 200):
+        node.send([FILLS[kind](at)])
+    assert engine.read_bytes < MIB
+
+
+@pytest.mark.parametrize(
+    ("kind", "read"), [("list", "LINDEX k 70"), ("stream", "XRANGE k 70 70"), ("series", "TS.RANGE k 70 70")]
+)
+def test_a_large_cold_value_is_not_loaded_whole_for_each_read(kind, read):
+    engine, node = CountingEngine(), Node()
+    store = ColdStore(engine)
+    node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(190))])
+    expected = node.send([read])
+    assert node.machine.keyspace.databases[0].spill(store, [b"k"])
+    node.machine.tier = FixedTier(store, MIB)
+    node.send(["PING"])
+    assert [node.send([read]) for _ in range(10)] == [expected] * 10
+    assert engine.read_bytes < 2 * 190 * WIDTH
 
 
 @pytest.mark.parametrize("kind", FILLS)
