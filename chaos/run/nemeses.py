@@ -26,6 +26,8 @@ from raftkv.server.disk import EXIT_DISK
 FaultGenerator: TypeAlias = Callable[..., Iterator[str]]
 FLIP_EVERY_S: Final = 0.25
 FLIP_WITHIN_S: Final = 30.0
+SNAPSHOTS_S: Final = 5.0
+"""No further round of snapshots begins after this long, so that slow ones do not prolong a short run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,7 +469,7 @@ def _transfer(target: Target, _rng: Random) -> Iterator[str]:
 
 @nemesis("snapshots", "makes every node write snapshots and compact its log repeatedly", "commands")
 def _snapshots(target: Target, _rng: Random) -> Iterator[str]:
-    written = 0
+    written, deadline = 0, time.monotonic() + SNAPSHOTS_S
     for _ in range(5):
         for node in target.present:
             try:
@@ -475,6 +477,8 @@ def _snapshots(target: Target, _rng: Random) -> Iterator[str]:
             except (RaftKVError, OSError):  # a snapshot is already in progress
                 continue
             written += 1
+        if time.monotonic() > deadline:
+            break
     yield f"{written} of them"
 
 
