@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Final
 
 from chaos.cluster import wait_until
 from chaos.history import Operation
@@ -20,6 +20,8 @@ from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.shards import slot_of
 from chaos.workloads import FINAL_READS
 from raftkv.admin.topology import LOOPBACK
+
+MOVE_IN_USE_WITHIN_S: Final = 30.0
 
 
 class ShardedRun(Run):
@@ -70,10 +72,18 @@ class ShardedRun(Run):
             # However short the run, one plan must finish while the clients are still writing.
             finished = partial(wait_until, self._rebalancer.has_moved, "a plan is finished", CONVERGED_WITHIN_S)
             if not (self.failures or self.inconclusive) and self._attempt("move any slot", finished):
-                self._await_writes()
+                self._await_move_in_use()
         if isinstance(self._rebalancer, Unbalancer):
             self._attempt("turn autopilot off", self._rebalancer.stop_autopilot)
         self.load.unexpected_errors.extend(self._rebalancer.errors)
+
+    def _await_move_in_use(self) -> None:
+        """Keep the clients writing until a key has moved while in use. Faults may have taken up most of the run."""
+        deadline = self.load.now() + MOVE_IN_USE_WITHIN_S
+        while not (self.failures or self.inconclusive) and self.load.now() < deadline:
+            self._await_writes()
+            if any(keys_in_use([*self._rebalancer.moves], self.load.recorder.operations())):
+                return
 
     def _final_reads(self) -> None:
         """Check the ownership, then read each key on every node of the shard that owns it. Keys that belong together

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from chaos.history import Recorder
 from chaos.run.nemeses import select_nemeses
 from chaos.run.rebalancer import Move, Rebalancer
-from chaos.run.sharded_run import keys_in_use
+from chaos.run.sharded_run import ShardedRun, keys_in_use
 from chaos.run.start import select_workloads
 from chaos.shards import slot_of, sole_owners
 from raftkv.errors import ConfigError
@@ -67,3 +68,25 @@ def test_what_needs_shards_or_excludes_them_is_refused():
         select_workloads("append,eventual-list", eventual=False)
     assert not any(workload.eventual for workload in select_workloads("all", eventual=False))
     assert len(select_nemeses("partition", sharded=True)) == len(select_nemeses("partition")) + 1
+
+
+@pytest.mark.parametrize(("moves_at", "ends_at"), [(5, 6), (99, 30)])
+def test_a_run_continues_for_a_limited_time_until_a_key_has_moved_while_in_use(moves_at, ends_at):
+    now, moves = [0], []
+    recorder = Recorder(monotonic=lambda: now[0])
+
+    def write():
+        now[0] += 1
+        recorder.invoke(0, "register", "write", "a").ok(None)
+        if now[0] == moves_at:
+            moves.append(Move("move", moves_at, moves_at + 0.5, slot_of("a"), slot_of("a"), 0, 1))
+
+    run = SimpleNamespace(
+        load=SimpleNamespace(now=recorder.now, recorder=recorder),
+        failures=[],
+        inconclusive=[],
+        _rebalancer=SimpleNamespace(moves=moves),
+        _await_writes=write,
+    )
+    ShardedRun._await_move_in_use(run)
+    assert now[0] == ends_at
