@@ -24,8 +24,6 @@ SAMPLES: Final = 8
 """The number of values sampled for each one that is spilled."""
 SAMPLES_MIN: Final = 64
 _PAGED_BYTES: Final = BATCH_BYTES // 2
-_REPACKED_BYTES_MAX: Final = BATCH_BYTES
-"""A larger collection with pages never moves whole. On a full node, each command would load and write all of it."""
 _IN_USE_MS: Final = 1000
 _NO_KEYS: Final[set[bytes]] = set()
 
@@ -48,11 +46,10 @@ class Spiller:
         """
         usages, wanted, freed = [*usages], min(wanted, BATCH_BYTES), 0
         paging = [usage for usage in usages if usage.pageable and may_write and usage.database.may_page]
-        whole_max = min(self.value_bytes_max, _REPACKED_BYTES_MAX)
         while sum([usage.pageable_bytes for usage in paging]) > sum([usage.ledger.spillable_bytes for usage in usages]):
             usage = max(paging, key=attrgetter("pageable_bytes"))
             key = max(usage.pageable, key=usage.pageable.__getitem__)
-            if freed := self._page_out(usage, key) or usage.spill_rest(self.store, key, whole_max):
+            if freed := self._page_out(usage, key) or usage.spill_rest(self.store, key, self.value_bytes_max):
                 return freed
         for usage, keys in _choose(usages, wanted, may_write=may_write).items():
             ledger = usage.ledger

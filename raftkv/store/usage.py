@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from random import Random
 from typing import Any, Final
 
@@ -30,6 +31,8 @@ DRIFT: Final = 8
 CREDIT_MAX: Final = 100_000
 _PAGEABLE_ELEMENT_BYTES: Final = 128
 """A busy stream of longer entries would otherwise be measured all the time."""
+_PAGED_BYTES_PER_IDLE_MS: Final = 4096
+"""A collection with pages moves whole only after an idle time in proportion to them, as its next use loads them all."""
 KEYS_PER_STEP: Final = 1024
 """The number of existing keys measured per step when accounting starts."""
 LABELS_SWEPT: Final = 8
@@ -55,6 +58,8 @@ class MemoryUsage:
         """The memory of each such collection that cannot move."""
         self._measured_at: dict[bytes, int] = {}
         """The ``input_bytes`` at which each was measured."""
+        self._in_use: OrderedDict[bytes, None] = OrderedDict()
+        """The collections whose remainder is pinned until they are idle."""
         self.database = database
         if database.ledger is None or (spills and not database.ledger.spill_bytes_min):
             database.ledger = MemoryAccounting(seed)
@@ -147,6 +152,8 @@ class MemoryUsage:
             elif self._fixed:
                 self._forget_pageable(key)
         ledger.changed.clear()
+        if self._in_use:
+            self._unpin_idle()
         self.database.sweep_labels(LABELS_SWEPT)
         self._credit = min(self._credit + effort, CREDIT_MAX)
         while self._remeasure_queue and self._credit > 0:
@@ -219,6 +226,7 @@ class MemoryUsage:
     def _forget_pageable(self, key: bytes) -> None:
         if self._fixed.pop(key, None) is not None:
             del self._measured_at[key]
+            self._in_use.pop(key, None)
             self._set_pageable(key, 0)
 
     def page_out(self, store: ColdStore, key: bytes, wanted: int) -> int:
@@ -237,9 +245,24 @@ class MemoryUsage:
     def spill_rest(self, store: ColdStore, key: bytes, value_bytes_max: int) -> int:
         """Spill a collection whole that has no more to page out, or else pin it. Return the memory freed."""
         size = self.ledger.row(key)[0]
-        moved = size + paged_bytes(self.database.stored(key)) <= value_bytes_max and self.database.spill(store, [key])
+        fits, moved = size + paged_bytes(self.database.stored(key)) <= value_bytes_max, 0
+        if fits and self._is_idle(key):
+            moved = self.database.spill(store, [key])
+        elif fits and key in self._fixed:
+            self._in_use[key] = None
         self._set_pageable(key, 0)
         return size if moved else 0
+
+    def _is_idle(self, key: bytes) -> bool:
+        return self.ledger.row(key)[1] >= paged_bytes(self.database.stored(key)) // _PAGED_BYTES_PER_IDLE_MS
+
+    def _unpin_idle(self) -> None:
+        """Make the remainders of idle collections spillable again. The first that is in use goes last, and ends the call."""
+        for key in [*takewhile(self._is_idle, self._in_use)]:
+            del self._in_use[key]
+            self._set_pageable(key, self.ledger.row(key)[0] - self._fixed[key])
+        if self._in_use:
+            self._in_use.move_to_end(next(iter(self._in_use)))
 
 
 class KeyspaceUsage:

@@ -282,17 +282,17 @@ def test_a_value_with_pages_keeps_them_in_a_tool_with_ample_memory(kind):
 
 
 @pytest.mark.parametrize("kind", FILLS)
-def test_a_value_that_a_branch_and_its_parent_both_count_is_spilled_once(kind, monkeypatch):
-    monkeypatch.setattr("raftkv.store.spilling._REPACKED_BYTES_MAX", math.inf)
+def test_a_value_that_a_branch_and_its_parent_both_count_is_spilled_once(kind):
     node, usage, spiller = Node(), KeyspaceUsage(Random(0)), Spiller(ColdStore(MemoryEngine()))
     keyspace = node.machine.keyspace
     node.send(["TS.CREATE k"] * (kind == "series") + [*map(FILLS[kind], range(100)), f"BRANCH.CREATE b DB {BRANCH}"])
     usage.refresh(keyspace.databases, 1, spills=True, pages=True)
     node.send(["DEL k", LIMIT], TXN, BRANCH)  # the rollback enters the shared value in the branch's ledger
-    usage.refresh(keyspace.databases, 2, spills=True, pages=True)
     before = digest_of(keyspace)
-    while spiller.spill(usage.databases.values(), MIB):
-        pass
+    for now_ms in (2, 60_000):  # it gets pages while in use, and moves whole once it is idle
+        usage.refresh(keyspace.databases, now_ms, spills=True, pages=True)
+        while spiller.spill(usage.databases.values(), MIB):
+            pass
     assert is_cold(node.value())
     assert digest_of(keyspace) == before
 
@@ -336,6 +336,20 @@ def test_a_full_node_does_not_load_a_whole_collection_for_each_write(kind):
     for at in range(190, 200):
         node.send([FILLS[kind](at)])
     assert engine.read_bytes < MIB
+
+
+def test_collections_with_pages_move_whole_once_they_are_idle_although_another_stays_in_use():
+    node, spiller = Node(), Spiller(ColdStore(MemoryEngine()))
+    keys = [b"busy", b"deleted", b"idle", b"also idle"]
+    for key in keys:
+        node.send([[b"ZADD", key, b"%d" % at, (b"%d" % at).zfill(2000)] for at in range(1000)])
+        spiller.trim(node.machine.keyspace, 0)
+    assert all(paged_bytes(node.value(key)) for key in keys)
+    node.send(["DEL deleted"])
+    for now_ms in range(100, 2000, 100):
+        node.send(["ZCOUNT busy 1 2"])
+        spiller.trim(node.machine.keyspace, 0, now_ms)
+    assert [is_cold(node.value(key)) for key in keys] == [False, False, True, True]
 
 
 @pytest.mark.parametrize(

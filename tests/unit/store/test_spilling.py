@@ -86,6 +86,8 @@ def test_a_large_collection_gets_pages_and_moves_whole_only_once_it_shrinks(spil
     keyspace[0].get(b"hash").pop(fields.popitem()[0])
     keyspace[0].touch(b"hash")
     spiller.trim(keyspace, 0)
+    assert not cold_keys(keyspace[0])  # it is in use
+    spiller.trim(keyspace, 0, now_ms=1000)
     assert cold_keys(keyspace[0]) == {b"hash"}
     assert keyspace[0].get(b"hash") == fields
 
