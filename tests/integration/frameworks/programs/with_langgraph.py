@@ -2,7 +2,7 @@
 
 import functools
 
-from common import connect, serve
+from common import WITHIN_S, connect, serve
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.redis import RedisSaver
 from langgraph.graph import START, MessagesState, StateGraph
@@ -18,8 +18,8 @@ def answer(state):
 
 
 @functools.cache
-def graph():
-    saver = RedisSaver(redis_client=db)
+def graph(client=db):
+    saver = RedisSaver(redis_client=client)
     saver.setup()
     return StateGraph(MessagesState).add_node(answer).add_edge(START, "answer").compile(saver)
 
@@ -67,7 +67,9 @@ def get(number):
 
 def history(turns):
     """Read every checkpoint of the conversation, which LangGraph does in one search."""
-    lengths = [len(state.values["messages"]) for state in graph().get_state_history(CONVERSATION)]
+    # A reply of hundreds of megabytes can take longer than the 5 seconds that redis-py waits by default.
+    states = graph(connect(socket_timeout=WITHIN_S)).get_state_history(CONVERSATION)
+    lengths = [len(state.values["messages"]) for state in states]
     assert len(lengths) >= 3 * turns, len(lengths)
     assert lengths[0] >= 2 * turns, lengths[0]
     assert lengths == sorted(lengths, reverse=True)
