@@ -66,8 +66,8 @@ def import_file(
 ) -> None:
     """Import from Redis up to 8.8 or Valkey up to 9.1: a running server, RDB files or append-only files.
 
-    Existing keys of the same name are replaced. The whole file is validated before anything is sent. Exit code 1 if
-    something could not be imported.
+    Existing keys of the same name are replaced, and all others stay. The whole file is validated before anything is
+    sent. Exit code 1 if something could not be imported.
     """
     from raftkv.migration.file_source import parse_databases
     from raftkv.migration.live import importer

@@ -27,6 +27,7 @@ from raftkv.migration.live.definitions import count_databases, list_definitions
 from raftkv.migration.live.importer import BATCH_BYTES, Counts, Sender, format_skipped
 from raftkv.migration.live.lag import QUIET_S
 from raftkv.migration.live.link import POLL_S
+from raftkv.migration.live.other_keys import databases_with_keys, describe_other_keys
 from raftkv.migration.live.redis_cluster import Node, View, instability, newest, rediscover, view_from
 from raftkv.migration.live.remote import LinkError, Remote, fetch_info
 from raftkv.migration.live.shard import Shard
@@ -116,8 +117,15 @@ class Follower:
         sources = [remote.name] if self._view is None else sorted(node.id for node in self._view.nodes)
         chosen = "".join(f"/{source}:{target}" for source, target in sorted((databases or {}).items()))
         name, *aliases = (source + chosen for source in sources)
+        filled: set[int] = set()
         for node in shard_endpoints(to).values() if sharded else [to]:
             refuse_eviction(node)
+            filled |= databases_with_keys(node)
+        if databases is not None:  # otherwise all are targets, also one whose last key Redis has deleted
+            filled.intersection_update(targets)
+        self._describe_other_keys = partial(describe_other_keys, sender.client, filled)
+        self._other_keys: list[str] = []
+        """Warnings about keys that were in the cluster, but not in Redis, when the import began."""
         homes, used = rank_databases(sender.client, list_definitions(to), targets)
         if state_database is not None:
             homes.insert(0, state_database)
@@ -170,7 +178,7 @@ class Follower:
         else:
             text = "the cluster had caught up with Redis a moment ago, but Redis may still be receiving writes"
         warnings = [_LOST_UPDATES] if any(shard.mirror.had_vector_sets for shard in self._shards) else []
-        text = "\n".join([text, *format_skipped(skipped), *warnings])
+        text = "\n".join([text, *format_skipped(skipped), *self._other_keys, *warnings])
         self._show("ended", text, complete=complete, safe=quiet, skipped=skipped, **self._figures())
         return 0 if complete else EXIT_BEHIND
 
@@ -272,6 +280,11 @@ class Follower:
             for db_key in self._target.imported_keys()
             if db_key not in union or db_key in doubtful or db_key[0] == LIBRARIES
         ]
+        if self._copies == 1:
+            removed = {*stale}
+            self._other_keys = [*self._describe_other_keys(lambda db_key: db_key in union or db_key in removed)]
+            for text in self._other_keys:
+                _warn(text)
         db_keys, done, total = chain(stale, *copies), 0, len(stale) + sum(mirror.size for mirror in copies)
         while chunk := list(islice(db_keys, COPY_KEYS)):
             self._show("copying", f"{done:,} of {total:,} keys", done=done, total=total)

@@ -197,6 +197,39 @@ def test_full_sync_and_flush_remove_only_imported_keys(shared_cluster, source, f
         assert [home.ttl(key) > 0 for key in home.scan_iter(count=20_000)] == [True]
 
 
+def test_keys_that_redis_deleted_after_a_trial_import_are_reported(make_cluster, source, follow):
+    cluster, url = make_cluster(1, databases=20), f"redis://{address(source)}"
+
+    def warnings(*words):
+        following = follow(cluster, url, *words)
+        following.wait("safe")
+        return following.end()["text"].splitlines()[1:]
+
+    do(source, "MSET kept 1 revoked 1")
+    do(source, "RPUSH jobs\x1b done", database=17)
+    assert FORKS.run("import", url, "--to", cluster.addresses[0]).returncode == 0
+    do(source, "DEL revoked")
+    do(source, "LPOP jobs\x1b", database=17)  # Redis's copy then says nothing of that database
+    for _ in range(2):
+        first, second = warnings()
+        assert first.startswith("database 0 has keys that Redis does not, such as 'revoked', and")
+        assert second.startswith("database 17 has keys that Redis does not, such as 'jobs\\x1b', and")
+    assert warnings("--database", "0:5") == []
+
+    with redis.Redis(port=cluster.ports[0]) as ours:
+        ours.flushall()
+        assert warnings() == []
+        do(source, "DEL kept", "SET new 1")  # a live import removes what an earlier one wrote
+        assert warnings() == []
+        assert ours.keys() == [b"new"]
+
+        ours.flushall()
+        do(ours, "SET own 1", "ACL SETUSER mover on >secret ~* +@all -scan")
+        (refused,) = warnings("--user", "mover", "--pass", "secret")
+        assert refused.startswith("cannot check whether database 0")
+        assert ours.get("new") == b"1"
+
+
 def test_a_key_that_expired_in_the_cluster_returns_if_redis_kept_it(shared_cluster, source, follow):
     following = follow(shared_cluster, f"redis://{address(source)}", "--database", "17:2")
     following.wait("following")
