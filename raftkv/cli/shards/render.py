@@ -94,15 +94,14 @@ def _shard_row(shard: Json) -> list[str]:
 
 def removal_advice(shard: Json) -> str:
     """Say whether the nodes of a removed shard are still needed."""
-    text = f"shard {shard['number']} is removed and owns no slots"
     if shard["state"] != "retired":
         return (
-            f"{text}. Keep its nodes running until it is retired, which happens when its client sessions "
-            f"({shard['sessions']:,} now) have expired."
+            f"shard {shard['number']} is removed and owns no slots. Keep its nodes running until it is retired, which "
+            f"happens when its client sessions ({shard['sessions']:,} now) have expired."
         )
     return (
-        f"{text}. Its nodes can be stopped and their data deleted. Start them again only with shard_only = yes, or "
-        "they accept writes from clients that still have their addresses."
+        f"shard {shard['number']} is retired. Its nodes can be stopped and their data deleted. Start them again only "
+        "with shard_only = yes, or they accept writes from clients that still have their addresses."
     )
 
 

@@ -65,7 +65,7 @@ def test_grow_move_rebalance_and_shrink(make_sharded):
         for _ in range(2):
             assert "Keep its nodes running" in shards(cluster, "remove", 1).stdout
         advice = shards(cluster, "remove", 1, "--force").stdout
-        assert "Its nodes can be stopped" in advice
+        assert "shard 1 is retired. Its nodes can be stopped" in advice
         assert "shard_only" in advice
     assert "stays removed" in shards(cluster, "add", second).stdout
     assert (sum(sizes(cluster)), sizes(cluster)[1]) == (KEYS, 0)
