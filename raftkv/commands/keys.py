@@ -453,7 +453,7 @@ def _check_keeps_database(ctx: Context) -> None:
     "FLUSHALL",
     flags="write dangerous",
     since="1.0.0",
-    summary="Delete all keys of all databases.",
+    summary="Delete all keys of all linearizable databases, or of all eventual ones if one is selected.",
     script_cost=costs.fixed(300_000),
     removes=Removes.ALL_DATABASES,
     **_FLUSH,

@@ -42,7 +42,7 @@ class ServerCommands(Caller[T]):
         return self._call("FLUSHDB", shape=is_ok)
 
     def flushall(self) -> bool:
-        """Delete all keys of all databases."""
+        """Delete all keys of all linearizable databases, or of all eventual ones if one is selected."""
         return self._call("FLUSHALL", shape=is_ok)
 
     def swapdb(self, first: int, second: int) -> bool:
